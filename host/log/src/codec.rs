@@ -245,11 +245,13 @@ fn conf_of(body: &mut &[u8]) -> Result<ConfState, String> {
     Ok(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave })
 }
 
+/// Appends the checksum of the key and the value to the value.
 fn seal(key: &[u8], value: &mut Vec<u8>) {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), value);
     value.extend_from_slice(&crc.to_be_bytes());
 }
 
+/// Verifies the checksum at the end of a value, and returns the bytes before it.
 fn open_seal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     let (body, crc) = value
         .split_last_chunk::<CRC_BYTES>()

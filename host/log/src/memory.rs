@@ -61,6 +61,7 @@ impl MemoryStore {
         self.logs.lock()
     }
 
+    /// The log of a group. Fails if the log is not open.
     fn open(&self, group: u64) -> Result<MemoryReader, LogFault> {
         self.logs().get(&group).cloned().ok_or_else(not_open)
     }
@@ -160,6 +161,7 @@ impl LogReader for MemoryReader {
 }
 
 impl MemoryWriter {
+    /// Runs `attempt`, unless the writer is poisoned. A failure poisons the writer.
     fn guarded(&mut self, attempt: impl FnOnce(&MemoryStore) -> Result<(), LogFault>) -> Result<(), LogFault> {
         refuse_if(self.poison.as_ref())?;
         attempt(&self.store).inspect_err(|fault| self.poison = Some(fault.clone()))
@@ -170,12 +172,12 @@ impl LogWriter for MemoryWriter {
     fn write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
         self.guarded(|store| {
             let mut plans = Vec::new();
-            each_group(writes, |group, part| {
+            each_group(writes, |group, group_writes| {
                 let log = store.open(group)?;
                 let plan = {
                     let contents = log.contents();
                     let term = |index| contents.term(index).map_err(|error| unreadable_term(index, error));
-                    Plan::of(&contents.meta, part, term)?
+                    Plan::of(&contents.meta, group_writes, term)?
                 };
                 plans.push((log, plan));
                 Ok(())

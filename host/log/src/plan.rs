@@ -47,8 +47,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Validates one group's `writes` in order, against its log in state `old`. `stored_term` returns the term of a
-    /// stored entry.
+    /// Validates one group's `writes` in order, against its log in state `old`, and merges them into one plan.
+    /// `stored_term` returns the term of a stored entry.
     pub(crate) fn of(
         old: &LogMeta,
         writes: &[&LogWrite],
@@ -84,6 +84,7 @@ impl Plan {
         self.cleared || self.entries.first().is_some_and(|first| first.index <= old.last.index)
     }
 
+    /// Plans to replace the whole log by a snapshot.
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), LogFault> {
         let commit = self.meta.hard_state.commit;
         if meta.index == 0 {
@@ -107,6 +108,8 @@ impl Plan {
         Ok(())
     }
 
+    /// Plans to append entries, which replace all entries from the first one's index on. Refuses entries that would
+    /// replace committed ones or leave a gap, and those whose terms decrease.
     fn append(
         &mut self,
         entries: &[Entry],
@@ -132,18 +135,22 @@ impl Plan {
                 first.index, end.index
             )));
         }
-        let before = first.index - 1;
-        let pending_first = self.entries.first().map(|entry| entry.index);
+        // The new entries are checked against the entry before them. That may be the log's last one, its start, an
+        // entry of an earlier write in this batch, or a stored one.
+        let previous_index = first.index - 1;
+        let first_planned_index = self.entries.first().map(|entry| entry.index);
         let mut previous = Position {
-            index: before,
-            term: if before == end.index {
+            index: previous_index,
+            term: if previous_index == end.index {
                 end.term
-            } else if before == start.index {
+            } else if previous_index == start.index {
                 start.term
-            } else if let Some(entry) = pending_first.and_then(|from| self.pending(before.checked_sub(from)?)) {
+            } else if let Some(entry) =
+                first_planned_index.and_then(|from| self.pending(previous_index.checked_sub(from)?))
+            {
                 entry.term
             } else {
-                stored_term(before)?
+                stored_term(previous_index)?
             },
         };
         for entry in entries {
@@ -161,7 +168,8 @@ impl Plan {
             }
             previous = Position { index: entry.index, term: entry.term };
         }
-        match pending_first {
+        // Entries of earlier writes in this batch stay only as far as they precede the new ones.
+        match first_planned_index {
             Some(from) if from < first.index => {
                 let keep = usize::try_from(first.index - from).unwrap_or(usize::MAX);
                 self.entries.truncate(keep);
@@ -182,6 +190,7 @@ impl Plan {
         Ok(())
     }
 
+    /// The entry at this offset among those that the plan stores so far.
     fn pending(&self, offset: u64) -> Option<&Entry> {
         self.entries.get(usize::try_from(offset).ok()?)
     }
@@ -197,10 +206,10 @@ impl Plan {
                 old.term, old.vote, new.vote
             )));
         }
-        // If a snapshot was installed just before, the core may not have known its index when it created the hard
-        // state.
-        let raised = self.cleared && old.commit == self.meta.start.index;
-        if new.commit < old.commit && !raised {
+        // A snapshot in this batch has raised the commit index to its own index. The core may have created the hard
+        // state before it knew that snapshot, so a lower commit index is no error then.
+        let is_raised_by_snapshot = self.cleared && old.commit == self.meta.start.index;
+        if new.commit < old.commit && !is_raised_by_snapshot {
             return Err(LogFault::new(format!(
                 "the commit index would decrease from {} to {}",
                 old.commit, new.commit
@@ -210,6 +219,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Checks that the hard state and the last entry are consistent. That must hold after each write.
     fn check(&self) -> Result<(), LogFault> {
         let LogMeta { hard_state, last, .. } = &self.meta;
         if hard_state.commit > last.index {
@@ -228,16 +238,17 @@ impl Plan {
     }
 }
 
-/// Passes each group's part of a batch to `take`, in order. A fault names the group that it concerns.
+/// Calls `visit` once for each group in a batch, with that group's writes in their original order. A fault names the
+/// group that it concerns.
 pub(crate) fn each_group(
     writes: &[LogWrite],
-    mut take: impl FnMut(u64, &[&LogWrite]) -> Result<(), LogFault>,
+    mut visit: impl FnMut(u64, &[&LogWrite]) -> Result<(), LogFault>,
 ) -> Result<(), LogFault> {
     let mut sorted: Vec<&LogWrite> = writes.iter().collect();
     sorted.sort_by_key(|write| write.group);
-    for part in sorted.chunk_by(|write, next| write.group == next.group) {
-        let group = part[0].group;
-        take(group, part).map_err(|fault| of_group(group, fault))?;
+    for group_writes in sorted.chunk_by(|write, next| write.group == next.group) {
+        let group = group_writes[0].group;
+        visit(group, group_writes).map_err(|fault| of_group(group, fault))?;
     }
     Ok(())
 }
@@ -281,10 +292,11 @@ impl ByteLimit {
         Self { left: max_bytes, first: true }
     }
 
+    /// Counts an entry against the limit, and returns whether it fits.
     pub(crate) fn admits(&mut self, entry: &Entry) -> bool {
-        let left = self.left.checked_sub(entry.size());
-        let fits = left.is_some() || self.first;
-        self.left = left.unwrap_or(0);
+        let remaining = self.left.checked_sub(entry.size());
+        let fits = remaining.is_some() || self.first;
+        self.left = remaining.unwrap_or(0);
         self.first = false;
         fits
     }

@@ -93,6 +93,7 @@ fn several_groups<L: Logs, W: LogWriter>(logs: L, writer: W, case: impl FnOnce(L
 
 const MIDDLE: u64 = 500;
 
+/// A writer for the group `MIDDLE` that adds writes of the two neighboring groups to every batch.
 struct Among<W, R> {
     writer: W,
     others: [R; 2],

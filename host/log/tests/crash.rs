@@ -79,15 +79,17 @@ fn child() {
     }
 }
 
+/// Compacts the logs of `GROUP` and `TWIN`, and removes that of `REMOVED`.
 fn clear_up(writer: &mut impl LogWriter, through: Index) -> Result<(), LogFault> {
     writer.compact(GROUP, through)?;
     writer.compact(TWIN, through)?;
     writer.remove(REMOVED)
 }
 
-fn start_child(folder: &Path, under: &[&str]) -> Child {
+/// Starts the child process on the log in `folder`. `wrapper` is a command that runs the child, or empty.
+fn start_child(folder: &Path, wrapper: &[&str]) -> Child {
     let binary = std::env::current_exe().unwrap();
-    let mut command = match under {
+    let mut command = match wrapper {
         [] => Command::new(&binary),
         [shell, rest @ ..] => {
             let mut command = Command::new(shell);
@@ -112,6 +114,7 @@ struct Promised {
     commit: Index,
 }
 
+/// Updates `promised` from a line that the child has printed. Returns whether the line was about a write.
 fn follow(line: &str, promised: &mut Promised) -> bool {
     let words: Vec<&str> = line.split_whitespace().collect();
     match words.as_slice() {
@@ -125,6 +128,7 @@ fn follow(line: &str, promised: &mut Promised) -> bool {
     true
 }
 
+/// Opens the log, and checks that it has all that was acknowledged, and that the groups are consistent.
 fn verify(folder: &Path, promised: &Promised) {
     let (store, _writer) = open_store(folder);
     let reader = store.open(GROUP);
@@ -164,8 +168,8 @@ fn what_was_acknowledged_survives_kill_9() {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // A random time, from before the log is open until it has been written for a while.
         let life = Duration::from_micros(next(&mut random) % 120_000);
-        let begun = Instant::now();
-        while begun.elapsed() < life {
+        let started_at = Instant::now();
+        while started_at.elapsed() < life {
             let Some(Ok(line)) = lines.next() else { panic!("the child exited on its own") };
             acknowledged += u64::from(follow(&line, &mut promised));
         }

@@ -77,11 +77,12 @@ pub fn snapshot(index: Index, term: Term, conf_state: ConfState) -> SnapshotMeta
     SnapshotMeta { conf_state, index, term }
 }
 
-/// The index and term of all entries, read through the port.
+/// All entries of a log, read through the port.
 pub fn all(reader: &impl Storage) -> Vec<Entry> {
     reader.entries(reader.first_index(), reader.last_index() + 1, u64::MAX).expect("the log's own range")
 }
 
+/// Options with a small memtable, so that tests soon get table files.
 pub fn small() -> Options {
     Options { memtable_bytes: 64 << 10, ..Options::default() }
 }

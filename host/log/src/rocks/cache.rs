@@ -1,9 +1,9 @@
 //! Limits the number of entries that are cached in memory, for all groups together.
 //!
 //! The oldest writes are dropped first, whatever their group. So a single group may use the whole limit, an idle
-//! group's entries are dropped in time, and a write only accesses the groups whose entries it drops. Entries that left
-//! the cache for another reason (they were replaced or compacted, or their log was closed) count until their turn, so
-//! the cache may hold less than the limit.
+//! group's entries are dropped in time, and a write only accesses the groups whose entries it drops. Entries may also
+//! leave the cache for another reason: they are replaced or compacted, or their log is closed. Those still count until
+//! they are the oldest, so the cache may hold less than the limit.
 
 use std::{collections::VecDeque, sync::Weak};
 
@@ -12,7 +12,7 @@ use telegraft_raft::Index;
 
 use super::reader::View;
 
-/// The writes to the tails of all logs, the oldest first.
+/// Keeps the tails of all logs within one limit of bytes. It lists the writes to those tails, the oldest first.
 pub(super) struct Cached {
     runs: VecDeque<Run>,
     bytes: usize,
@@ -42,7 +42,7 @@ impl Cached {
             let excess = self.bytes - self.bytes_max;
             let dropped = oldest.view.upgrade().map_or(0, |view| view.write().tail.drop_oldest(oldest.last, excess));
             if dropped < excess || dropped >= oldest.bytes {
-                // All entries of this run are gone.
+                // All entries of this run are gone: now, or earlier if the tail had less to drop than was asked for.
                 self.bytes -= oldest.bytes;
                 self.runs.pop_front();
             } else {

@@ -1,9 +1,9 @@
 //! Opens the database, and verifies everything that does not belong to one group: that the folder contains a log and
 //! nothing else, that its write-ahead files are undamaged, and that the format's version is right.
 //!
-//! If RocksDB finds a damaged block while it merges tables, it refuses all later writes, of every group. The writer then has
-//! the database opened again without merges ([`Database::reopen_without_merges`]). The block stays where it is, so each read
-//! that needs it still fails.
+//! If RocksDB finds a damaged block while it merges tables, it refuses all later writes, of every group. The writer
+//! then has the database opened again without merges ([`Database::reopen_without_merges`]). The block stays where it
+//! is, so each read that needs it still fails.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -33,6 +33,7 @@ const LOCK_FILE: &str = "telegraft.lock";
 pub(super) struct Database {
     /// Locked for writing only while the writer opens the database again. `None` if that has failed.
     db: RwLock<Option<DB>>,
+    /// The options with which the database was opened, for opening it again.
     sizes: Options,
     /// The database's folder, for messages.
     pub(super) path: PathBuf,
@@ -83,7 +84,8 @@ impl Database {
         Recorder::begin(&self.path).map_err(io_error(&self.path, "recording how far it is synced"))
     }
 
-    /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be durable.
+    /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be
+    /// durable.
     pub(super) fn reopen_without_merges(&self) -> Result<(), OpenError> {
         let mut db = self.db.write();
         *db = None;
@@ -147,7 +149,8 @@ impl Database {
     }
 }
 
-/// Creates the folder if necessary. Returns whether it contains a database.
+/// Creates the folder if necessary. Returns whether it contains a database. Without RocksDB's file `CURRENT`, it must
+/// have neither data nor foreign files: a new database there would hide a loss, or be mixed with something else.
 fn prepare_folder(path: &Path) -> Result<bool, OpenError> {
     match fs::metadata(path) {
         Ok(metadata) if !metadata.is_dir() => return Err(OpenError::NotAFolder { path: path.into() }),
@@ -169,23 +172,23 @@ fn prepare_folder(path: &Path) -> Result<bool, OpenError> {
         }
         Err(error) => return Err(io_error(path, "reading the folder's metadata")(error)),
     }
-    let mut current = false;
-    let mut data = None;
-    let mut foreign = None;
+    let mut has_current_file = false;
+    let mut data_file = None;
+    let mut foreign_file = None;
     for item in fs::read_dir(path).map_err(io_error(path, "listing the folder"))? {
         let name = item.map_err(io_error(path, "listing the folder"))?.file_name().to_string_lossy().into_owned();
         if name == "CURRENT" {
-            current = true;
+            has_current_file = true;
         } else if name.ends_with(".sst") || name.ends_with(".log") {
-            data = Some(name);
+            data_file = Some(name);
         } else if !(name == LOCK_FILE || name == "lost+found" || is_bookkeeping(&name)) {
-            foreign = Some(name);
+            foreign_file = Some(name);
         }
     }
-    match (current, data, foreign) {
+    match (has_current_file, data_file, foreign_file) {
         (true, ..) => Ok(true),
-        (false, Some(data), _) => {
-            Err(OpenError::corrupt(path, format!("the file CURRENT is missing, although there is data ({data})")))
+        (false, Some(data_file), _) => {
+            Err(OpenError::corrupt(path, format!("the file CURRENT is missing, although there is data ({data_file})")))
         }
         (false, None, Some(found)) => Err(OpenError::Foreign { path: path.into(), found }),
         (false, None, None) => Ok(false),
@@ -199,6 +202,7 @@ fn is_bookkeeping(name: &str) -> bool {
         || name.ends_with(".dbtmp")
 }
 
+/// Locks the log's folder against other processes, for as long as the returned file is open.
 fn lock(path: &Path) -> Result<File, OpenError> {
     let file = File::options()
         .create(true)
@@ -213,14 +217,15 @@ fn lock(path: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Opens the database. `exists` says whether the folder already contains one.
+/// Cuts off the writes that a power loss has torn, and opens the database. `exists` says whether the folder already
+/// contains one.
 fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
-    let torn = if exists { torn::find(path)? } else { Vec::new() };
-    torn.iter().try_for_each(TornEnd::cut_off).map_err(io_error(path, "dropping an incomplete write"))?;
+    let torn_ends = if exists { torn::find(path)? } else { Vec::new() };
+    torn_ends.iter().try_for_each(TornEnd::cut_off).map_err(io_error(path, "dropping an incomplete write"))?;
     let opened = open_rocksdb(path, sizes, exists, merges);
     if matches!(opened, Err(OpenError::Corrupt { .. } | OpenError::Foreign { .. })) {
-        // What looked torn may be a part of the damage.
-        torn.iter().rev().try_for_each(TornEnd::put_back).map_err(io_error(path, "restoring a damaged file"))?;
+        // What looked torn may be a part of the damage, and a damaged database must be left unchanged.
+        torn_ends.iter().rev().try_for_each(TornEnd::put_back).map_err(io_error(path, "restoring a damaged file"))?;
     }
     opened
 }
@@ -228,9 +233,9 @@ fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> 
 fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
     let settings = options::database(sizes);
     if exists {
-        let found = DB::list_cf(&settings, path).map_err(store_error(path))?;
-        let ours = |name: &String| [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, STATE_FAMILY].contains(&name.as_str());
-        if let Some(foreign) = found.into_iter().find(|name| !ours(name)) {
+        let family_names = DB::list_cf(&settings, path).map_err(store_error(path))?;
+        let is_ours = |name: &String| [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, STATE_FAMILY].contains(&name.as_str());
+        if let Some(foreign) = family_names.into_iter().find(|name| !is_ours(name)) {
             return Err(OpenError::Foreign { path: path.into(), found: format!("the column family {foreign}") });
         }
     }

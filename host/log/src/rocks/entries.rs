@@ -57,8 +57,8 @@ pub(super) fn exist(database: &Database, group: u64) -> Result<bool, ReadError> 
     Ok(items.valid())
 }
 
-/// The index of a group's last entry. `None` if it has none from `low` on, or if the search meets damage. That may be another
-/// group's: a backward search reads the preceding block of each table. Only a [`scan`] can tell.
+/// The index of a group's last entry. `None` if it has none from `low` on, or if the search meets damage. That damage
+/// may be another group's, because a backward search reads the preceding block of each table. Only a [`scan`] can tell.
 pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Option<Index> {
     let mut read_options = ReadOptions::default();
     read_options.set_iterate_lower_bound(codec::entry_key(group, low));
@@ -69,17 +69,17 @@ pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Option<
     codec::parse_entry_key(items.key()?).map(|(_, index)| index)
 }
 
-/// Passes a group's entries from `low` on to `take`, in order, until it returns false. All entries before `high`
+/// Passes a group's entries from `low` on to `visit`, in order, until it returns false. All entries before `high`
 /// (`None`: to the end) must be consecutive and valid; the error names the first that is not.
 pub(super) fn scan(
     database: &Database,
     group: u64,
     low: Index,
     high: Option<Index>,
-    take: impl FnMut(Entry) -> bool,
+    visit: impl FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
     let held = database.hold();
-    try_scan(db_of(&held, group)?, group, low, high, take).map_err(|problem| ReadError { group, problem })
+    try_scan(db_of(&held, group)?, group, low, high, visit).map_err(|problem| ReadError { group, problem })
 }
 
 /// An iterator over a group's keys and values from an index on.
@@ -98,7 +98,7 @@ fn try_scan(
     group: u64,
     low: Index,
     high: Option<Index>,
-    mut take: impl FnMut(Entry) -> bool,
+    mut visit: impl FnMut(Entry) -> bool,
 ) -> Result<(), Problem> {
     let mut items = items_from(db, group, low);
     let mut expected = low;
@@ -108,12 +108,12 @@ fn try_scan(
             return if high.is_none() { Ok(()) } else { Err(Problem::Missing(expected)) };
         };
         match codec::parse_entry_key(key) {
-            Some((of, index)) if (of, index) == (group, expected) => {}
-            Some((of, next)) if of == group => return Err(Problem::Gap { index: expected, next }),
+            Some((key_group, index)) if (key_group, index) == (group, expected) => {}
+            Some((key_group, next)) if key_group == group => return Err(Problem::Gap { index: expected, next }),
             _ => return Err(Problem::DamagedKey(expected)),
         }
         let entry = codec::decode_entry(key, expected, value).map_err(|what| Problem::Damaged(expected, what))?;
-        if !take(entry) {
+        if !visit(entry) {
             return Ok(());
         }
         expected = expected.checked_add(1).ok_or(Problem::NoIndexLeft)?;

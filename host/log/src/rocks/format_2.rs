@@ -1,5 +1,5 @@
-//! Logs of format 2, which the release 21d23c1 wrote. Such a database has one group, and differs from format 3 only in its
-//! format record, which names that group:
+//! Logs of format 2, which the release 21d23c1 wrote. Such a database has one group, and differs from format 3 only in
+//! its format record, which names that group:
 //!
 //! ```text
 //! key    b"format"
@@ -27,9 +27,9 @@ const LOCK_FILE: &str = "telegraft.lock";
 /// The group that all such logs have.
 pub const GROUP: u64 = 1;
 
-/// Reads and verifies all of a log of format 2, without changing any of its files. RocksDB rewrites files when it opens them, so
-/// this converts a copy in the new folder `copy`, which has links instead of the tables. Returns `None` if the log has the
-/// current format.
+/// Reads and verifies all of a log of format 2, without changing any of its files. RocksDB rewrites files when it opens
+/// them, so this converts a copy in the new folder `copy`, which has links instead of the tables. Returns `None` if the
+/// log has the current format.
 ///
 /// # Errors
 ///
@@ -41,8 +41,15 @@ pub fn read(path: &Path, copy: &Path) -> Result<Option<RocksReader>, OpenError> 
         return Err(OpenError::Locked { path: path.into() });
     }
     copy_files(path, copy).map_err(failed("copying its files for a check"))?;
-    let read = || convert(copy)?.then(|| super::open(copy, Options::default())?.0.group(GROUP)).transpose();
-    read().map_err(|error| match error {
+    let convert_and_open = || {
+        if !convert(copy)? {
+            return Ok(None);
+        }
+        let (store, _writer) = super::open(copy, Options::default())?;
+        store.group(GROUP).map(Some)
+    };
+    // Damage is reported for the original folder, which is the one that the operator knows.
+    convert_and_open().map_err(|error| match error {
         OpenError::Corrupt { source, .. } => OpenError::Corrupt { path: path.into(), source },
         other => other,
     })
@@ -65,12 +72,14 @@ pub fn convert(path: &Path) -> Result<bool, OpenError> {
     database.begin().map(|()| true)
 }
 
+/// The format record that every log of format 2 has.
 fn format_record() -> Vec<u8> {
     let value = [&b"TGLG"[..], &2_u32.to_be_bytes(), &GROUP.to_be_bytes()].concat();
     let crc = crc32c::crc32c_append(crc32c::crc32c(FORMAT_KEY), &value);
     [&value[..], &crc.to_be_bytes()].concat()
 }
 
+/// Copies a log's files into the new folder `to`. Tables, which may be large, become symbolic links.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for item in fs::read_dir(from)? {
@@ -79,7 +88,7 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
         let new = to.join(item.file_name());
         if file.extension().is_some_and(|ending| ending == "sst") {
             // RocksDB never changes a table. A hard link would fail if the log has a disk of its own.
-            // The link may outlast this process, and an anchor would not.
+            // The link's target is the ordinary path, because an anchor would not outlast this process.
             symlink(std::path::absolute(telegraft_ports::anchor::name_of(&file))?, new)?;
         } else if file.is_file() {
             fs::copy(file, new)?;

@@ -1,7 +1,7 @@
 //! Reads a group's log when it is opened, and verifies that hard state, start and entries are consistent.
 //!
-//! Only the last entry is needed for that. The others are checked when they are read, or here if the caller asks for it. The
-//! entries are not kept in memory, because an idle log needs none there.
+//! Only the last entry is needed for that. The others are checked when they are read, or here if the caller asks for
+//! it. The entries are not kept in memory, because an idle log needs none there.
 
 use super::{
     database::Database,
@@ -21,10 +21,10 @@ pub(super) enum Checked {
 }
 
 /// Reads and checks a group's log.
-pub(super) fn load(database: &Database, group: u64, checked: Checked) -> Result<LogMeta, OpenError> {
+pub(super) fn load(database: &Database, group: u64, scope: Checked) -> Result<LogMeta, OpenError> {
     let stored = Stored { database, group };
     let Some(mut meta) = stored.records()? else { return Ok(LogMeta::default()) };
-    meta.last = stored.last_entry(meta.start, checked)?;
+    meta.last = stored.last_entry(meta.start, scope)?;
     check(&meta).map_err(|what| stored.corrupt(what))?;
     tracing::debug!(
         group,
@@ -73,27 +73,29 @@ impl Stored<'_> {
         let conf = self.record(StateRecord::ConfState, "the configuration", codec::decode_conf_state)?;
         let snapshot = self.record(StateRecord::Snapshot, "the snapshot's record", codec::decode_snapshot)?;
         let Some(start) = start else {
-            let others = hard_state.is_some() || conf.is_some() || snapshot.is_some();
-            let anything = others || entries::exist(self.database, self.group).map_err(|e| self.unreadable(e))?;
-            return if anything { Err(self.corrupt("the record of the log's start is missing")) } else { Ok(None) };
+            // The start is written with a group's first data. Without it, the log is new only if it has nothing else.
+            let has_other_records = hard_state.is_some() || conf.is_some() || snapshot.is_some();
+            let has_data = has_other_records
+                || entries::exist(self.database, self.group).map_err(|error| self.unreadable(error))?;
+            return if has_data { Err(self.corrupt("the record of the log's start is missing")) } else { Ok(None) };
         };
         let hard_state = hard_state.unwrap_or_default();
         let conf = conf.unwrap_or_default();
         Ok(Some(LogMeta { hard_state, conf, start, last: start, snapshot }))
     }
 
-    /// Reads entries, and returns the last one's position.
-    fn last_entry(&self, start: Position, checked: Checked) -> Result<Position, OpenError> {
+    /// Reads and verifies the entries in `scope`. Returns the last one's position, or `start` if there is none.
+    fn last_entry(&self, start: Position, scope: Checked) -> Result<Position, OpenError> {
         let mut last = start;
-        let mut decrease = None;
+        let mut term_decrease = None;
         let first = start.index.checked_add(1).ok_or_else(|| self.corrupt("the log starts at the end"))?;
-        let first = match checked {
+        let first = match scope {
             Checked::All => first,
             Checked::Last => entries::last_index(self.database, self.group, first).unwrap_or(first),
         };
         entries::scan(self.database, self.group, first, None, |entry| {
             if entry.term < last.term {
-                decrease = Some(format!(
+                term_decrease = Some(format!(
                     "entry {} has term {}, but one before it has term {}",
                     entry.index, entry.term, last.term
                 ));
@@ -103,7 +105,7 @@ impl Stored<'_> {
             true
         })
         .map_err(|error| self.unreadable(error))?;
-        match decrease {
+        match term_decrease {
             Some(what) => Err(self.corrupt(what)),
             None => Ok(last),
         }

@@ -1,5 +1,6 @@
-//! Finds the torn end of RocksDB's manifest, its list of files. RocksDB appends a change and syncs it, and only then removes
-//! the files that the change replaces. So a torn change can be dropped, but RocksDB itself does that only if the file is short.
+//! Finds the torn end of RocksDB's manifest, its list of files. RocksDB appends a change and syncs it, and only then
+//! removes the files that the change replaces. So a torn change can be dropped, but RocksDB itself does that only if
+//! the file is short.
 
 use std::{
     fs,
@@ -23,11 +24,14 @@ pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("MANIFEST-{number:06}"))
 }
 
-/// The length of a manifest without its torn end, or its damage. `oldest_file` is the number of the oldest write-ahead file.
+/// The length of a manifest without its torn end. Fails with the flaw if that is damage instead: the flawed change is
+/// known to have been synced, or its bytes do not look incomplete. `oldest_file` is the number of the oldest
+/// write-ahead file that exists.
 pub(super) fn length_to_keep(bytes: &[u8], oldest_file: Option<u64>) -> Result<usize, Flaw> {
     let intact = records::read(bytes);
     let Some(flaw) = intact.flaw else { return Ok(intact.end) };
     // The write-ahead file that was in use at the last intact change is removed only after a later change was synced.
+    // So if all remaining files are newer than the last intact change, the flawed change had been synced.
     let next_file = intact.writes.iter().filter_map(|change| next_file_number(change)).max().unwrap_or(0);
     let was_synced = oldest_file.is_some_and(|oldest| oldest >= next_file);
     if was_synced || flaw.look != Look::Incomplete { Err(flaw) } else { Ok(intact.end) }

@@ -2,8 +2,8 @@
 //! `plan.rs`.
 //!
 //! * `database.rs` opens the database, and checks the parts that all groups share.
-//! * `torn.rs` first cuts off what a power loss has torn. `wal.rs` and `manifest.rs` tell that from damage, by the files'
-//!   records (`records.rs`) and by what is known to be synced (`synced.rs`).
+//! * `torn.rs` first cuts off what a power loss has torn. `wal.rs` and `manifest.rs` tell that from damage, by the
+//!   files' records (`records.rs`) and by what is known to be synced (`synced.rs`).
 //! * `load.rs` reads and checks one group's log when it is opened, `store.rs` has the open ones.
 //! * `writer.rs` writes, for all groups in one batch, with one sync; `reader.rs` reads, for one group.
 //!

@@ -53,8 +53,8 @@ pub(super) fn database(options: &Options) -> rocksdb::Options {
     settings.create_missing_column_families(true);
     // Without this, RocksDB would continue after a failed write or sync of a table.
     settings.set_paranoid_checks(true);
-    // This mode refuses a damaged record instead of ending the log there; `wal.rs` decides the cases that it gets wrong.
-    // It rules out recycled files, whose old contents could look like a torn end.
+    // This mode refuses a damaged record instead of ending the log there; `wal.rs` decides the cases that it gets
+    // wrong. It rules out recycled files, whose old contents could look like a torn end.
     settings.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     settings.set_recycle_log_file_num(0);
     // A closed write-ahead file that is missing or shorter at a restart is also damage.

@@ -63,6 +63,7 @@ impl Log {
         self.rewriting.write()
     }
 
+    /// Keeps the writer from removing or replacing entries until the guard is dropped.
     fn undisturbed(&self) -> RwLockReadGuard<'_, ()> {
         self.rewriting.read()
     }
@@ -134,7 +135,8 @@ impl Storage for RocksReader {
                 return Ok(within(entries.cloned(), max_bytes));
             }
         }
-        let _undisturbed = self.log.undisturbed();
+        let _no_rewrites = self.log.undisturbed();
+        // The view was unlocked, so the log may have been compacted or truncated since the first check.
         check_range(&self.log.view().meta, low, high)?;
         let mut entries = Vec::new();
         let mut limit = ByteLimit::new(max_bytes);
@@ -153,7 +155,8 @@ impl Storage for RocksReader {
         if let Some(term) = self.log.view().term(index)? {
             return Ok(term);
         }
-        let _undisturbed = self.log.undisturbed();
+        let _no_rewrites = self.log.undisturbed();
+        // The view was unlocked, so the log may have changed since the first look.
         if let Some(term) = self.log.view().term(index)? {
             return Ok(term);
         }

@@ -14,7 +14,8 @@ pub(super) const HEADER_BYTES: usize = 7;
 const CRC_MASK_DELTA: u32 = 0xa282_ead8;
 /// The most that a disk writes completely or not at all.
 const SECTOR_BYTES: usize = 512;
-/// Number of zeros at the end of a file that show bytes which did not arrive. Most writes end with a checksum of this size.
+/// Minimum number of zeros at the end of a file that count as bytes which never reached the disk. Fewer may be part of
+/// the checksum with which most writes end, which has this size.
 const ZEROS_AT_END_MIN: usize = 4;
 
 /// The types of the records of a write.
@@ -44,11 +45,11 @@ pub(super) struct Flaw {
 /// What the bytes of a flawed record suggest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Look {
-    /// Some have not arrived: the file ends before them, or they are zeros.
+    /// Some bytes never reached the disk: the file ends before them, or they are zeros.
     Incomplete,
-    /// Some are wrong. A power loss leaves that only on a file system that shows old data in new blocks.
+    /// Some bytes are wrong. A power loss leaves that only on a file system that shows old data in new blocks.
     Wrong,
-    /// All have arrived, and the record was changed later.
+    /// All bytes have reached the disk, and the record was changed later.
     Changed,
 }
 
@@ -60,17 +61,18 @@ enum Parsed<'a> {
     Padding(usize),
     /// The record reaches beyond the end of the file.
     CutShort,
+    /// The record is invalid, for this reason.
     Bad(&'static str),
 }
 
 /// Reads a file up to its first flaw.
 pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
     let mut writes = Vec::new();
-    let mut first = None;
+    let mut first_payload = None;
     let mut end = 0;
     let mut offset = 0;
     while end < bytes.len() {
-        let (reason, look) = match parse(bytes, offset) {
+        let (reason, appearance) = match parse(bytes, offset) {
             Parsed::Padding(len) => {
                 offset += len;
                 continue;
@@ -78,10 +80,11 @@ pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
             Parsed::Record(kind, payload) => {
                 offset += HEADER_BYTES + payload.len();
                 if matches!(kind, WHOLE | FIRST) {
-                    first = Some(payload);
+                    first_payload = Some(payload);
                 }
+                // Any other type ends a write, or is a record of RocksDB's own between two writes.
                 if !matches!(kind, FIRST | MIDDLE) {
-                    writes.extend(first.take());
+                    writes.extend(first_payload.take());
                     end = offset;
                 }
                 continue;
@@ -93,13 +96,13 @@ pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
             Parsed::Bad(reason) if has_hole(bytes, offset) => (reason, Look::Incomplete),
             Parsed::Bad(reason) => (reason, Look::Wrong),
         };
-        return Intact { writes, end, flaw: Some(Flaw { offset, reason, look }) };
+        return Intact { writes, end, flaw: Some(Flaw { offset, reason, look: appearance }) };
     }
     Intact { writes, end, flaw: None }
 }
 
-/// The payloads of the intact records that begin a write, at any offset from `from` on. A match by chance needs 32 equal bits
-/// of checksum.
+/// The payloads of the intact records that begin a write, at any offset from `from` on. A match by chance needs 32
+/// equal bits of checksum.
 pub(super) fn beginnings(bytes: &[u8], from: usize) -> impl Iterator<Item = &[u8]> {
     let candidates = (from..bytes.len()).filter(|offset| matches!(bytes.get(offset + 6), Some(&(WHOLE | FIRST))));
     candidates.filter_map(|offset| match parse(bytes, offset) {
@@ -108,6 +111,7 @@ pub(super) fn beginnings(bytes: &[u8], from: usize) -> impl Iterator<Item = &[u8
     })
 }
 
+/// Parses the record or the padding that begins at `offset`.
 fn parse(bytes: &[u8], offset: usize) -> Parsed<'_> {
     let block_left = BLOCK_BYTES - offset % BLOCK_BYTES;
     let rest = &bytes[offset..];
@@ -147,18 +151,19 @@ fn is_complete(record: &[u8]) -> bool {
     record.split_first_chunk().is_some_and(|(header, payload)| crc_fits(header, payload))
 }
 
-/// Whether there are only zeros from a place in the record at `offset` to the end of the file, or in one of its sectors.
+/// Whether a part of the record at `offset` seems never to have reached the disk. That is so if zeros reach from within
+/// the record to the end of the file, or if one of the record's sectors has only zeros from `offset` on.
 fn has_hole(bytes: &[u8], offset: usize) -> bool {
     let len = bytes[offset..].first_chunk().map_or(HEADER_BYTES, length);
-    let end = (offset + len).min((offset + 1).next_multiple_of(BLOCK_BYTES)).min(bytes.len());
+    let record_end = (offset + len).min((offset + 1).next_multiple_of(BLOCK_BYTES)).min(bytes.len());
     let zeros_at_end = bytes.iter().rev().take_while(|byte| **byte == 0).count();
-    let is_missing = |sector: usize| {
+    let is_zero_sector = |sector: usize| {
         let from = offset.max(sector * SECTOR_BYTES);
         let to = bytes.len().min((sector + 1) * SECTOR_BYTES);
         bytes[from..to].iter().all(|byte| *byte == 0)
     };
-    (zeros_at_end >= ZEROS_AT_END_MIN && bytes.len() - zeros_at_end < end)
-        || (offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).any(is_missing)
+    (zeros_at_end >= ZEROS_AT_END_MIN && bytes.len() - zeros_at_end < record_end)
+        || (offset / SECTOR_BYTES..record_end.div_ceil(SECTOR_BYTES)).any(is_zero_sector)
 }
 
 /// A file with these writes, and the offsets of its records.
@@ -167,16 +172,16 @@ pub(super) fn file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
     let mut bytes = Vec::new();
     let mut starts = Vec::new();
     for write in writes {
-        let mut left = write.as_slice();
-        let mut begun = false;
-        while !left.is_empty() {
+        let mut rest = write.as_slice();
+        let mut has_begun = false;
+        while !rest.is_empty() {
             let room = BLOCK_BYTES - bytes.len() % BLOCK_BYTES;
             if room < HEADER_BYTES {
                 bytes.resize(bytes.len() + room, 0);
                 continue;
             }
-            let payload = left.split_off(..left.len().min(room - HEADER_BYTES)).unwrap();
-            let kind = match (begun, left.is_empty()) {
+            let payload = rest.split_off(..rest.len().min(room - HEADER_BYTES)).unwrap();
+            let kind = match (has_begun, rest.is_empty()) {
                 (false, true) => WHOLE,
                 (false, false) => FIRST,
                 (true, false) => MIDDLE,
@@ -188,7 +193,7 @@ pub(super) fn file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
             bytes.extend(u16::try_from(payload.len()).unwrap().to_le_bytes());
             bytes.push(kind);
             bytes.extend(payload);
-            begun = true;
+            has_begun = true;
         }
     }
     (bytes, starts)

@@ -49,6 +49,7 @@ pub(super) struct Exclusive<'a> {
 }
 
 impl Exclusive<'_> {
+    /// Ends the exclusive use, and leaves the group open with this log.
     fn opened(self, log: Arc<Log>) {
         self.open.lock().insert(self.group, Some(log));
     }
@@ -82,8 +83,8 @@ impl Store {
         self.open_group(id, Checked::All)
     }
 
-    /// Like [`Store::group`], but reads only the last entry, so that the time does not depend on the log's length. Damage to
-    /// other entries is found when they are read.
+    /// Like [`Store::group`], but reads only the last entry, so that the time does not depend on the log's length.
+    /// Damage to other entries is found when they are read.
     ///
     /// # Errors
     ///
@@ -92,7 +93,7 @@ impl Store {
         self.open_group(id, Checked::Last)
     }
 
-    fn open_group(&self, id: u64, checked: Checked) -> Result<RocksReader, OpenError> {
+    fn open_group(&self, id: u64, scope: Checked) -> Result<RocksReader, OpenError> {
         let exclusive = {
             let mut logs = self.open.lock_for(id);
             if let Some(Some(log)) = logs.get(&id) {
@@ -101,7 +102,7 @@ impl Store {
             logs.insert(id, None);
             Exclusive { open: &self.open, group: id }
         };
-        let log = Arc::new(Log::new(Arc::clone(&self.database), id, load(&self.database, id, checked)?));
+        let log = Arc::new(Log::new(Arc::clone(&self.database), id, load(&self.database, id, scope)?));
         exclusive.opened(Arc::clone(&log));
         Ok(RocksReader { log })
     }
@@ -131,7 +132,8 @@ impl Store {
         self.open.lock().get(&group)?.clone()
     }
 
-    /// Takes exclusive use of a group, for the writer. Waits if a thread is opening it.
+    /// Takes exclusive use of a group, so that the writer can remove it. Waits if a thread is opening the group. Also
+    /// returns the group's log, if it was open. The group is closed when the exclusive use ends.
     pub(super) fn take(&self, group: u64) -> (Option<Arc<Log>>, Exclusive<'_>) {
         let log = self.open.lock_for(group).insert(group, None).flatten();
         (log, Exclusive { open: &self.open, group })

@@ -5,8 +5,8 @@
 //! manifest u64 | file u64 | length u64 | crc u32            big-endian; crc is CRC-32C of the bytes before it
 //! ```
 //!
-//! It is overwritten after each sync of the log, but is itself synced only when the log is opened. So it is exact after the
-//! end of a process, may be behind after a power loss, and is never ahead. Versions without this file ignore it.
+//! It is overwritten after each sync of the log, but is itself synced only when the log is opened. So it is exact after
+//! the end of a process, may be behind after a power loss, and is never ahead. Versions without this file ignore it.
 
 use std::{
     fs::{self, File},
@@ -22,8 +22,8 @@ const NAME: &str = "telegraft.synced";
 /// The content of the file. By default, nothing is known to be synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Synced {
-    /// The number of RocksDB's manifest when the log was opened. Each opening begins a new one, also that by a version which
-    /// does not write this file.
+    /// The number of RocksDB's manifest when the log was opened. Each opening begins a new manifest. So if the number
+    /// is out of date, a version that does not write this file has opened the log since.
     pub(super) manifest: u64,
     /// The number of a write-ahead file. All older ones are synced completely.
     pub(super) file: u64,
@@ -32,7 +32,7 @@ pub(super) struct Synced {
 }
 
 impl Synced {
-    /// Reads the file in a log's folder. One that is missing or damaged says nothing.
+    /// Reads the file in a log's folder. If it is missing or damaged, nothing is known to be synced.
     pub(super) fn read(folder: &Path) -> io::Result<Self> {
         match fs::read(folder.join(NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
@@ -43,6 +43,7 @@ impl Synced {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let ([manifest, file, length], _) = bytes.as_chunks() else { return None };
         let [manifest, file, length] = [*manifest, *file, *length].map(u64::from_be_bytes);
+        // Encoding the numbers again verifies the checksum and the length.
         Some(Self { manifest, file, length }).filter(|synced| synced.encode() == bytes)
     }
 
@@ -55,7 +56,7 @@ impl Synced {
     }
 }
 
-/// Keeps the file up to date.
+/// Keeps the file `telegraft.synced` up to date.
 pub(super) struct Recorder {
     folder: PathBuf,
     file: File,
@@ -81,10 +82,11 @@ impl Recorder {
     pub(super) fn record(&mut self) -> io::Result<()> {
         let mut length = fs::metadata(&self.newest).map_or(0, |file| file.len());
         if length <= self.synced.length {
-            // RocksDB has begun another file.
+            // The known file has not grown or is gone, so RocksDB may have begun another one.
             let (number, path) = write_ahead_files(&self.folder)?.pop().ok_or(io::ErrorKind::NotFound)?;
             length = fs::metadata(&path)?.len();
-            (self.synced.file, self.newest) = (number, path);
+            self.synced.file = number;
+            self.newest = path;
         }
         self.synced.length = length;
         self.file.write_all_at(&self.synced.encode(), 0)

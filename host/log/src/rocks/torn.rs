@@ -23,6 +23,7 @@ pub(super) struct TornEnd {
 }
 
 impl TornEnd {
+    /// The part of a file's `bytes` from `offset` on; `None` if that is empty.
     fn of(file: PathBuf, mut bytes: Vec<u8>, offset: usize) -> Option<Self> {
         (offset < bytes.len()).then(|| Self { file, offset: offset as u64, bytes: bytes.split_off(offset) })
     }
@@ -43,8 +44,8 @@ impl TornEnd {
     }
 }
 
-/// The torn ends in a database's folder. They must be cut off in this order, so that an interruption leaves no write without
-/// those before it. Changes nothing.
+/// Finds the torn ends of the files in a database's folder, and changes nothing. They must be cut off in the order of
+/// the result, newest first: if that is interrupted, no write is left without the writes before it.
 pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
     let unreadable = |source| OpenError::Io { path: folder.into(), action: "reading its files", source };
     // Their size is limited by `Options::wal_bytes_max`, in practice to a few memtables.
@@ -55,12 +56,13 @@ pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
     let manifest = manifest::current(folder);
     let oldest = files.first().map(|file| file.number);
 
-    let lengths = wal::lengths_to_keep(&files, synced, manifest == Some(synced.manifest));
+    let records_syncs = manifest == Some(synced.manifest);
+    let lengths = wal::lengths_to_keep(&files, synced, records_syncs);
     let lengths = lengths.map_err(|damage| OpenError::corrupt(folder, damage))?;
     let newest_first = files.into_iter().zip(lengths).rev();
     let mut ends: Vec<_> = newest_first.filter_map(|(file, kept)| TornEnd::of(file.path, file.bytes, kept)).collect();
 
-    // RocksDB reports a manifest that cannot be read.
+    // If the manifest cannot be read, RocksDB reports that when it opens the database.
     if let Some(path) = manifest.map(|number| manifest::path(folder, number))
         && let Ok(bytes) = fs::read(&path)
     {

@@ -1,16 +1,18 @@
-//! Decides whether the bytes after the last intact record of RocksDB's write-ahead files are the torn end of writes that were
-//! never synced, or damage to acknowledged ones.
+//! Decides whether the bytes after the last intact record of RocksDB's write-ahead files are the torn end of writes
+//! that were never synced, or damage to acknowledged ones.
 //!
-//! RocksDB (11.8, in the mode that tolerates a torn tail) gets both wrong. It refuses a torn record of full length. And it
-//! silently drops everything after a record in the last block whose *length* is damaged, or whose *type* is damaged into one
-//! of a recycled log; one flipped bit is enough for either. It also skips the rest of a block that reads as zeros.
+//! RocksDB (11.8, in the mode that tolerates a torn tail) gets both wrong. It refuses a torn record of full length. And
+//! it silently drops everything after a record in the last block whose *length* is damaged, or whose *type* is damaged
+//! into one of a recycled log; one flipped bit is enough for either. It also skips the rest of a block that reads as
+//! zeros.
 //!
 //! A flawed record is damage if something shows that it was synced:
 //!
 //! * the file of `synced.rs`;
-//! * a later intact write. The writer begins one only when all earlier ones are synced, unless it says [`AFTER_UNSYNCED`];
-//! * its bytes: all have arrived. If the log's last writer did not record its syncs, wrong bytes suffice. Otherwise one flipped
-//!   bit in its last record, which is nearly always synced, would lose that record.
+//! * a later intact write. The writer begins one only when all earlier ones are synced, unless it says
+//!   [`AFTER_UNSYNCED`];
+//! * its bytes: all have arrived. If the log's last writer did not record its syncs, wrong bytes suffice. Otherwise one
+//!   flipped bit in its last record, which is nearly always synced, would lose that record.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -22,7 +24,8 @@ use super::{
 };
 use crate::codec;
 
-/// The first item of a batch that is written before the previous one is synced. It is log data, which RocksDB passes over.
+/// The first item of a batch that is written before the previous one is synced. It is log data, which RocksDB passes
+/// over.
 pub(super) const AFTER_UNSYNCED: &[u8] = b"after unsynced";
 /// The byte that RocksDB writes before the length of log data.
 const LOG_DATA: u8 = 3;
@@ -89,20 +92,23 @@ struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// `None` if the record has too little of it.
+    /// Parses the payload of a write's first record; `None` if it is too short.
     fn of(payload: &'a [u8]) -> Option<Self> {
         let (sequence, rest) = payload.split_first_chunk()?;
         let (count, items) = rest.split_first_chunk()?;
         Some(Self { sequence: u64::from_le_bytes(*sequence), count: u32::from_le_bytes(*count), items })
     }
 
+    /// Whether all earlier writes were synced when this one began, because it does not begin with [`AFTER_UNSYNCED`].
     fn follows_a_sync(&self) -> bool {
         self.items.first().is_some_and(|kind| *kind != LOG_DATA)
     }
 }
 
-/// The lengths of all write-ahead files, the oldest first, without the torn end. `records_syncs` says whether their writer has
-/// kept `synced` up to date.
+/// For each write-ahead file, the oldest first, the length that remains when the torn end is cut off. All files after a
+/// torn one get length 0. Fails if a flaw is damage to synced writes, by the rules at the head of this file.
+///
+/// `records_syncs` says whether the files' last writer has kept `synced` up to date.
 pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: bool) -> Result<Vec<usize>, Damage> {
     // RocksDB removes a file only when there is a newer one.
     if synced.length > 0 && files.last().is_none_or(|newest| newest.number < synced.file) {
@@ -111,21 +117,22 @@ pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: boo
     }
     let mut lengths = vec![0; files.len()];
     let mut next_sequence = None;
-    for (at, file) in files.iter().enumerate() {
+    for (position, file) in files.iter().enumerate() {
         let intact = records::read(&file.bytes);
-        lengths[at] = intact.end;
-        let last = intact.writes.iter().rev().find_map(|payload| Batch::of(payload));
-        next_sequence = last.map(|last| last.sequence.saturating_add(last.count.into())).or(next_sequence);
-        let is_short = file.number == synced.file && (intact.end as u64) < synced.length;
-        let Some(Flaw { offset, reason, look }) = intact.flaw else {
-            if is_short {
+        lengths[position] = intact.end;
+        let last_batch = intact.writes.iter().rev().find_map(|payload| Batch::of(payload));
+        next_sequence =
+            last_batch.map(|last_batch| last_batch.sequence.saturating_add(last_batch.count.into())).or(next_sequence);
+        let lacks_synced_bytes = file.number == synced.file && (intact.end as u64) < synced.length;
+        let Some(Flaw { offset, reason, look: appearance }) = intact.flaw else {
+            if lacks_synced_bytes {
                 return Err(file.damage(intact.end, "the file ends before the records that were synced"));
             }
             continue;
         };
-        let looks_torn = look == Look::Incomplete || (look == Look::Wrong && records_syncs);
-        if is_short || file.number < synced.file || !looks_torn || has_later_write(&files[at..], offset, next_sequence)
-        {
+        let looks_torn = appearance == Look::Incomplete || (appearance == Look::Wrong && records_syncs);
+        let is_known_synced = lacks_synced_bytes || file.number < synced.file;
+        if is_known_synced || !looks_torn || has_later_write(&files[position..], offset, next_sequence) {
             return Err(file.damage(offset, reason));
         }
         break;
@@ -133,15 +140,18 @@ pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: boo
     Ok(lengths)
 }
 
-/// Whether a write was begun after the record at `offset` of the first file had been synced. `next_sequence` follows the last
-/// write before that record, if there is one.
+/// Whether an intact write proves that the flawed record at `offset` of the first file had been synced, because it was
+/// begun after a sync. `next_sequence` is the sequence number after the last write before that record; `None` if there
+/// is no such write.
 fn has_later_write(files: &[File], offset: usize, next_sequence: Option<u64>) -> bool {
     // The data of a torn entry may itself contain records, but hardly with the numbers that come next.
     let items_max: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
-    let possible = next_sequence.map_or(1..=u64::MAX, |next| next..=next.saturating_add(items_max));
+    let plausible_sequences = next_sequence.map_or(1..=u64::MAX, |next| next..=next.saturating_add(items_max));
     let starts = std::iter::once(offset + 1).chain(std::iter::repeat(0));
-    let beginnings = files.iter().zip(starts).flat_map(|(file, from)| records::beginnings(&file.bytes, from));
-    beginnings.filter_map(Batch::of).any(|batch| batch.follows_a_sync() && possible.contains(&batch.sequence))
+    let write_starts = files.iter().zip(starts).flat_map(|(file, from)| records::beginnings(&file.bytes, from));
+    write_starts
+        .filter_map(Batch::of)
+        .any(|batch| batch.follows_a_sync() && plausible_sequences.contains(&batch.sequence))
 }
 
 /// The groups that have lost entries because of damage at `offset`, each with the first lost index. Only for an error

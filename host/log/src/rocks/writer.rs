@@ -37,6 +37,7 @@ pub struct RocksWriter {
 
 /// What the writer knows about the database's tables.
 enum Tables {
+    /// No damage is known, and RocksDB merges tables as usual.
     Merged,
     /// RocksDB has refused a batch, before it wrote any of it, because it has found this damage in the background.
     Damaged(String),
@@ -60,13 +61,15 @@ impl RocksWriter {
         Self { store, cached, poison: None, unsynced: false, recorder, value: Vec::new(), tables, report: None }
     }
 
-    /// Has `report` called with RocksDB's description if a damaged table cannot be merged. The logs then continue, but until
-    /// they are opened again, no tables are merged, and the space of removed entries is mostly not freed.
+    /// Registers a function that is called with RocksDB's description if a damaged table cannot be merged. The logs
+    /// then continue. But until they are opened again, no tables are merged, and the space of removed entries is mostly
+    /// not freed.
     pub fn on_damaged_table(&mut self, report: impl FnOnce(String) + Send + Sync + 'static) {
         self.report = Some(Box::new(report));
     }
 
-    /// Begins a batch with room for this many bytes of entries.
+    /// Begins a batch with room for this many bytes of entries. If earlier writes are not synced yet, the batch is
+    /// marked, so that recovery does not take it as proof that they were (see `wal.rs`).
     fn new_batch(&self, data_bytes: usize) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity_bytes(data_bytes + 256);
         if self.unsynced {
@@ -75,22 +78,23 @@ impl RocksWriter {
         batch
     }
 
+    /// Validates the writes of all groups, stores them in one batch, and then makes them visible to readers.
     fn try_write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
         let data_bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len() + 64).sum();
         let mut batch = self.new_batch(data_bytes);
         let mut changes = Vec::new();
         let mut must_sync = false;
-        each_group(writes, |group, part| {
+        each_group(writes, |group, group_writes| {
             let log = self.store.opened(group).ok_or_else(not_open)?;
             let view = log.view();
             let term = |index| log.term_for_writer(&view, index).map_err(|error| unreadable_term(index, error));
-            let plan = Plan::of(&view.meta, part, term)?;
+            let plan = Plan::of(&view.meta, group_writes, term)?;
             must_sync |= plan.must_sync;
             if plan.changes(&view.meta) {
                 let rewrites = plan.rewrites(&view.meta);
                 put_entries(&mut batch, group, &plan, rewrites, &mut self.value);
-                let held = self.store.database.hold();
-                let (_, state) = held.with_state().map_err(LogFault::new)?;
+                let guard = self.store.database.hold();
+                let (_, state) = guard.with_state().map_err(LogFault::new)?;
                 put_state(&mut batch, state, group, &view.meta, &plan.meta);
                 drop(view);
                 changes.push(Change { group, log, plan, rewrites });
@@ -100,6 +104,8 @@ impl RocksWriter {
         if changes.is_empty() {
             return if must_sync { self.sync_pending() } else { Ok(()) };
         }
+        // Where stored entries are replaced, readers must wait until the new view is published. With the old view, they
+        // could otherwise read new entries from the database.
         let rewritten: Vec<Arc<Log>> =
             changes.iter().filter(|change| change.rewrites).map(|change| Arc::clone(&change.log)).collect();
         let _readers_off: Vec<_> = rewritten.iter().map(|log| log.rewrite()).collect();
@@ -123,13 +129,13 @@ impl RocksWriter {
         }
     }
 
-    /// Writes a batch. `what` describes it for an error.
+    /// Writes a batch, and syncs it if `sync` is set. `what` describes the batch for an error.
     fn commit(&mut self, batch: WriteBatch, sync: bool, what: impl FnOnce() -> String) -> Result<(), LogFault> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         let written = self.store.database.hold().db().map_err(LogFault::new)?.write_opt(batch, &options);
         if let Err(error) = written {
-            // A failed write or sync is of another kind.
+            // Corruption means that a merge has found a damaged table. A failed write or sync has another kind.
             if error.kind() == ErrorKind::Corruption && matches!(self.tables, Tables::Merged) {
                 self.tables = Tables::Damaged(error.to_string());
             }
@@ -146,32 +152,35 @@ impl RocksWriter {
     /// Notes that all writes are durable.
     fn note_sync(&mut self) {
         self.unsynced = false;
-        // The writes are durable all the same. The file may be behind, as after a power loss.
+        // A failure here is harmless: the writes are durable, and the file is allowed to lag behind.
         if let Err(error) = self.recorder.record() {
             tracing::debug!(%error, "how far the log is synced cannot be recorded");
         }
     }
 
-    /// Syncs earlier writes. A write that changes nothing may repeat unsynced ones.
+    /// Syncs earlier writes, if any are unsynced. This serves a write that requires a sync but changes nothing, because
+    /// it may repeat what an unsynced write has stored.
     fn sync_pending(&mut self) -> Result<(), LogFault> {
         if self.unsynced {
-            let held = self.store.database.hold();
-            held.db().map_err(LogFault::new)?.flush_wal(true).map_err(|error| not_durable("earlier writes", error))?;
-            drop(held);
+            let guard = self.store.database.hold();
+            guard.db().map_err(LogFault::new)?.flush_wal(true).map_err(|error| not_durable("earlier writes", error))?;
+            drop(guard);
             self.note_sync();
         }
         Ok(())
     }
 
+    /// Removes a group's entries up to and including `through`, as [`LogWriter::compact`] describes.
     fn try_compact(&mut self, group: u64, through: Index) -> Result<(), LogFault> {
         let Some(log) = self.store.opened(group) else { return Ok(()) };
-        let (first, start) = {
+        let (first, new_start) = {
             let view = log.view();
             if !can_compact(&view.meta, through) {
                 return Ok(());
             }
             let term = match log.term_for_writer(&view, through) {
-                // The damage concerns only this group, whose log stays as it is. A later compaction can remove the entry.
+                // The damage concerns only this group, whose log stays as it is. A later compaction can remove the
+                // entry.
                 Err(StorageError::Other(_)) => {
                     tracing::warn!(group, through, "the log is not compacted, because this entry cannot be read");
                     return Ok(());
@@ -184,29 +193,31 @@ impl RocksWriter {
         let mut batch = self.new_batch(0);
         batch.delete_range(codec::entry_key(group, first).as_slice(), codec::entry_key(group, after).as_slice());
         let key = StateRecord::Start.key(group);
-        let held = self.store.database.hold();
-        let (_, state) = held.with_state().map_err(LogFault::new)?;
-        batch.put_cf(state, key, codec::encode_position(&key, start));
-        drop(held);
+        let guard = self.store.database.hold();
+        let (_, state) = guard.with_state().map_err(LogFault::new)?;
+        batch.put_cf(state, key, codec::encode_position(&key, new_start));
+        drop(guard);
 
         let _readers_off = log.rewrite();
         // This is synced, because files are removed next, and the log must not begin in a removed file.
         self.commit(batch, true, || format!("the compaction up to {through}"))?;
         let mut view = log.view_mut();
         view.tail.drop_oldest(through, usize::MAX);
-        view.meta.start = start;
+        view.meta.start = new_start;
         drop(view);
         self.remove_files(group, first, through);
         Ok(())
     }
 
+    /// Deletes all entries and records of a group. `log` is the group's log if it is open; its readers then see an
+    /// empty log.
     fn try_remove(&mut self, group: u64, log: Option<&Log>) -> Result<(), LogFault> {
         let mut batch = self.new_batch(0);
         batch.delete_range(codec::entry_key(group, 0).as_slice(), codec::entries_end_key(group).as_slice());
-        let held = self.store.database.hold();
-        let (_, state) = held.with_state().map_err(LogFault::new)?;
+        let guard = self.store.database.hold();
+        let (_, state) = guard.with_state().map_err(LogFault::new)?;
         StateRecord::ALL.iter().for_each(|record| batch.delete_cf(state, record.key(group)));
-        drop(held);
+        drop(guard);
 
         let _readers_off = log.map(Log::rewrite);
         self.commit(batch, true, || "its removal".to_owned())?;
@@ -230,7 +241,8 @@ impl RocksWriter {
         }
     }
 
-    /// Runs `attempt`, and once more if RocksDB has refused its batch because of a damaged table.
+    /// Runs `attempt`. If RocksDB has refused its batch because of a damaged table, opens the database again without
+    /// merges, and runs `attempt` once more.
     fn despite_damage(&mut self, attempt: impl Fn(&mut Self) -> Result<(), LogFault>) -> Result<(), LogFault> {
         let result = attempt(self);
         let Tables::Damaged(found) = &self.tables else { return result };
@@ -249,7 +261,7 @@ impl RocksWriter {
         attempt(self)
     }
 
-    /// Runs `attempt` and records its failure. After a failure, returns it again without running anything.
+    /// Runs `attempt`, unless the writer is poisoned by an earlier failure. A failure poisons the writer.
     fn guarded(&mut self, attempt: impl Fn(&mut Self) -> Result<(), LogFault>) -> Result<(), LogFault> {
         refuse_if(self.poison.as_ref())?;
         self.despite_damage(attempt).inspect_err(|fault| {
@@ -276,10 +288,14 @@ impl LogWriter for RocksWriter {
     }
 }
 
-/// Adds a group's new entries to the batch. `value` is a buffer.
+/// Adds a group's new entries to the batch. With `rewrites`, it first deletes the stored entries that they or a
+/// snapshot replace. `value` is a buffer.
 fn put_entries(batch: &mut WriteBatch, group: u64, plan: &Plan, rewrites: bool, value: &mut Vec<u8>) {
     if rewrites {
-        let first = plan.entries.first().filter(|_| !plan.cleared).map_or(0, |first| first.index);
+        let first = match plan.entries.first() {
+            Some(entry) if !plan.cleared => entry.index,
+            _ => 0,
+        };
         batch.delete_range(codec::entry_key(group, first).as_slice(), codec::entries_end_key(group).as_slice());
     }
     for entry in &plan.entries {
@@ -304,7 +320,9 @@ fn put_state(batch: &mut WriteBatch, state: &ColumnFamily, group: u64, old: &Log
         let key = StateRecord::Start.key(group);
         batch.put_cf(state, key, codec::encode_position(&key, new.start));
     }
-    if let Some(snapshot) = new.snapshot.as_ref().filter(|_| new.snapshot != old.snapshot) {
+    if new.snapshot != old.snapshot
+        && let Some(snapshot) = &new.snapshot
+    {
         let key = StateRecord::Snapshot.key(group);
         batch.put_cf(state, key, codec::encode_snapshot(&key, snapshot));
     }
@@ -312,7 +330,7 @@ fn put_state(batch: &mut WriteBatch, state: &ColumnFamily, group: u64, old: &Log
 
 /// Describes a batch for an error message.
 fn described(changes: &[Change]) -> String {
-    let of = |Change { group, plan, .. }: &Change| match (plan.entries.first(), plan.entries.last()) {
+    let describe = |Change { group, plan, .. }: &Change| match (plan.entries.first(), plan.entries.last()) {
         (Some(Entry { index: first, .. }), Some(Entry { index: last, .. })) => {
             format!("entries {first} to {last} of group {group}")
         }
@@ -320,8 +338,8 @@ fn described(changes: &[Change]) -> String {
     };
     match changes {
         [] => "nothing".to_owned(),
-        [only] => of(only),
-        [first, others @ ..] => format!("{} and writes of {} more groups", of(first), others.len()),
+        [only] => describe(only),
+        [first, others @ ..] => format!("{} and writes of {} more groups", describe(first), others.len()),
     }
 }
 

@@ -71,14 +71,15 @@ fn corrupt(path: &Path) -> String {
 fn corrupt_group(path: &Path) -> String {
     let (store, mut writer) = open_store(path);
     let other = store.open(OTHER);
-    let said = damage(store.group(GROUP).err());
-    assert_eq!(said, damage(store.group(GROUP).err()), "the second attempt");
+    let message = damage(store.group(GROUP).err());
+    assert_eq!(message, damage(store.group(GROUP).err()), "the second attempt");
     let more = other.last_index() + 1;
     writer.write(&[of(OTHER, write(vec![entry_of(more, 1, 0)], hard(1, 2, more)))]).unwrap();
     assert_eq!(all(&other), (1..=more).map(|index| entry_of(index, 1, 0)).collect::<Vec<_>>());
-    said
+    message
 }
 
+/// The message of an error, which must report damage.
 fn damage(error: Option<OpenError>) -> String {
     let error = error.expect("a damaged log was opened");
     assert!(matches!(error, OpenError::Corrupt { .. }), "not reported as damage: {error}");
@@ -124,8 +125,8 @@ fn a_flipped_bit_in_a_record_header_is_not_mistaken_for_a_torn_end() {
         let mut bytes = sound.clone();
         bytes[position] ^= flip;
         fs::write(&file, &bytes).unwrap();
-        let said = corrupt(&path);
-        assert!(said.contains("write-ahead file") && said.contains("from index"), "{what}: {said}");
+        let message = corrupt(&path);
+        assert!(message.contains("write-ahead file") && message.contains("from index"), "{what}: {message}");
     }
 }
 
@@ -185,13 +186,13 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
             let write = LogWrite { must_sync: false, ..write(vec![entry_of(last, 1, 20_000)], hard(1, 2, last)) };
             writer.write(&[write.clone(), of(OTHER, write)]).unwrap();
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let found = loop {
             append();
             if let Ok(found) = reported.recv_timeout(Duration::from_millis(5)) {
                 break found;
             }
-            assert!(begun.elapsed() < Duration::from_secs(60), "no merge has found the damage");
+            assert!(started_at.elapsed() < Duration::from_secs(60), "no merge has found the damage");
         };
         assert!(found.contains("checksum mismatch") && found.contains(".sst"), "{found}");
         while files(&path, "sst").len() < 50 {
@@ -199,8 +200,8 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
         }
         let written = (1..=last).map(|index| entry_of(index, 1, if index > LAST { 20_000 } else { 0 }));
         assert!(all(&other).into_iter().eq(written));
-        let said = chain(&damaged.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
-        assert!(said.contains("entry 1 cannot be read: Corruption"), "{said}");
+        let message = chain(&damaged.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
+        assert!(message.contains("entry 1 cannot be read: Corruption"), "{message}");
     }
 }
 
@@ -233,8 +234,8 @@ fn a_damaged_last_entry_does_not_concern_an_idle_log_that_follows_it() {
     });
     assert!(file.is_some(), "no table has the entry");
     let (store, _writer) = telegraft_log::open(&path, small()).unwrap();
-    let said = damage(store.group_lazily(GROUP).err());
-    assert!(said.contains("checksum mismatch"), "{said}");
+    let message = damage(store.group_lazily(GROUP).err());
+    assert!(message.contains("checksum mismatch"), "{message}");
     assert_eq!(store.group_lazily(OTHER).unwrap().last_index(), LAST);
 }
 
@@ -251,12 +252,12 @@ fn a_log_that_is_opened_lazily_finds_damage_when_the_entry_is_read() {
         assert_eq!((log.last_index(), log.term(LAST).unwrap()), (LAST, 1));
         assert_eq!(store.group_lazily(OTHER + 1).unwrap().last_index(), 0);
         assert_eq!(log.entries(1, 150, u64::MAX).unwrap().len(), 149);
-        let said = chain(&log.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
-        assert!(said.contains("entry 150 is damaged"), "{said}");
+        let message = chain(&log.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
+        assert!(message.contains("entry 150 is damaged"), "{message}");
     }
     tampered(&path, |db, _| db.put(key(LAST), "other bytes").unwrap());
-    let said = damage(telegraft_log::open(&path, small()).unwrap().0.group_lazily(GROUP).err());
-    assert!(said.contains(&format!("entry {LAST} is damaged")), "{said}");
+    let message = damage(telegraft_log::open(&path, small()).unwrap().0.group_lazily(GROUP).err());
+    assert!(message.contains(&format!("entry {LAST} is damaged")), "{message}");
 }
 
 #[test]
@@ -335,21 +336,21 @@ fn a_lost_file_is_damage() {
 #[test]
 fn folders_without_a_log_are_refused_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
-    let said = |path: &Path| telegraft_log::open(path, small()).err().expect("opened").to_string();
+    let error_for = |path: &Path| telegraft_log::open(path, small()).err().expect("opened").to_string();
 
-    let missing = said(&folder.path().join("nowhere/log"));
+    let missing = error_for(&folder.path().join("nowhere/log"));
     assert!(missing.contains("parent folder does not exist"), "{missing}");
 
     fs::write(folder.path().join("file"), "x").unwrap();
-    let file = said(&folder.path().join("file"));
+    let file = error_for(&folder.path().join("file"));
     assert!(file.contains("is not a folder"), "{file}");
 
-    let foreign = said(folder.path());
+    let foreign = error_for(folder.path());
     assert!(foreign.contains("holds \"file\""), "{foreign}");
 
     let twice = folder.path().join("twice");
     let held = open(&twice);
-    let locked = said(&twice);
+    let locked = error_for(&twice);
     assert!(locked.contains("is in use"), "{locked}");
     drop(held);
     drop(open(&twice));

@@ -1,5 +1,5 @@
-//! Power losses in the middle of a write: the log drops what was not synced, whichever of its bytes have arrived, and still
-//! refuses the same flaws in what was synced.
+//! Power losses in the middle of a write: the log drops what was not synced, whichever of its bytes have arrived, and
+//! still refuses the same flaws in what was synced.
 
 use std::{
     collections::BTreeMap,
@@ -42,7 +42,7 @@ impl Image {
         changed
     }
 
-    /// As a version leaves it that does not record its syncs.
+    /// The same files as a version that does not record its syncs would leave them.
     fn unrecorded(&self) -> Self {
         let mut image = self.clone();
         image.0.remove(SYNCED_FILE).unwrap();
@@ -71,9 +71,9 @@ impl Image {
     /// Checks that the log is refused and left as it is. Returns the message.
     fn expect_refusal(&self) -> String {
         let (_folder, path) = self.on_disk();
-        let said = corrupt(&path);
-        assert!(Self::of(&path) == *self, "a refused log was changed: {said}");
-        said
+        let message = corrupt(&path);
+        assert!(Self::of(&path) == *self, "a refused log was changed: {message}");
+        message
     }
 }
 
@@ -104,7 +104,8 @@ impl Written {
         Self { synced, unsynced, place }
     }
 
-    /// Fills the writes' bytes in the pages whose bits are set.
+    /// Simulates pages that have not reached the disk: overwrites the writes' bytes with `filler` in each page whose
+    /// bit is set in `pages`.
     fn without(&self, image: &Image, pages: u32, filler: u8) -> Image {
         let lost = self.place.clone().filter(|at| pages >> (at / PAGE_BYTES) & 1 == 1);
         image.changed(".log", |bytes| lost.for_each(|at| bytes[at] = filler))
@@ -137,8 +138,8 @@ fn an_unsynced_write_is_dropped_although_one_of_its_fragments_is_intact() {
 fn the_same_flaws_in_the_last_synced_write_are_damage() {
     let log = Written::with(&[append(4, 9_000)]);
     for (pages, filler) in (1..8).flat_map(|pages| [(pages, 0), (pages, 0x5a)]) {
-        let said = log.without(&log.synced, pages, filler).expect_refusal();
-        assert!(said.contains("of group 0 from index 4 on"), "{said}");
+        let message = log.without(&log.synced, pages, filler).expect_refusal();
+        assert!(message.contains("of group 0 from index 4 on"), "{message}");
     }
     for length in [0, log.place.start, log.place.end - 1] {
         log.synced.changed(".log", |bytes| bytes.truncate(length)).expect_refusal();
@@ -207,8 +208,8 @@ fn a_torn_change_of_the_list_of_files_is_dropped() {
     for torn in [first_arrived, last_arrived] {
         log.synced.changed("MANIFEST", |bytes| bytes.extend(torn)).expect(4, "torn");
     }
-    let said = log.synced.changed("MANIFEST", |bytes| *bytes.last_mut().unwrap() ^= 0x55).expect_refusal();
-    assert!(said.contains("the list of files"), "{said}");
+    let message = log.synced.changed("MANIFEST", |bytes| *bytes.last_mut().unwrap() ^= 0x55).expect_refusal();
+    assert!(message.contains("the list of files"), "{message}");
 }
 
 #[test]
@@ -225,6 +226,6 @@ fn zeros_in_place_of_synced_changes_of_the_list_of_files_are_damage() {
     (2..=40).for_each(|index| writer.write(&[append(index, 30_000)]).unwrap());
     drop((store, log, writer));
     assert!(!files(folder.path(), "sst").is_empty());
-    let said = Image::of(folder.path()).changed("MANIFEST", |bytes| bytes[before + 10..].fill(0)).expect_refusal();
-    assert!(said.contains("the list of files"), "{said}");
+    let message = Image::of(folder.path()).changed("MANIFEST", |bytes| bytes[before + 10..].fill(0)).expect_refusal();
+    assert!(message.contains("the list of files"), "{message}");
 }
