@@ -1,7 +1,8 @@
 //! Tells the program from which commit it is built.
 //!
-//! This is a macro, so that a new commit compiles only the `main.rs` that uses it. After a build script, cargo would also compile
-//! the package's library. It reads git's files (gitrepository-layout(5)), because `cargo install --git` needs no `git` program.
+//! This is a macro, so that a new commit compiles only the `main.rs` that uses it. With a build script, cargo would
+//! also compile the package's library again. The macro reads git's files itself (gitrepository-layout(5)), because
+//! `cargo install --git` works without the `git` program.
 
 #![forbid(unsafe_code)]
 
@@ -14,11 +15,11 @@ use proc_macro::TokenStream;
 
 /// `git archive` replaces this with the commit, as `.gitattributes` tells it to.
 const ARCHIVED: &str = "$Format:%H$";
-/// Length of a commit's name, as in the names of releases.
+/// Number of hexadecimal digits in a commit's short name, as in the names of releases.
 const DIGITS: usize = 8;
 
-/// The version with the commit, such as `1.2.3 (0123abcd)`, or the version alone if the commit is not known. Changes that are not
-/// committed do not show.
+/// The version with the commit, such as `1.2.3 (0123abcd)`, or the version alone if the commit is not known. Changes
+/// that are not committed do not show.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
     let package = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
@@ -33,28 +34,33 @@ pub fn version(_: TokenStream) -> TokenStream {
     format!("{{ {included} {text:?} }}").parse().unwrap_or_default()
 }
 
+/// The short name of a commit; `None` if `commit` is not a hash, like the placeholder in [`ARCHIVED`].
 fn shortened(commit: &str) -> Option<String> {
     commit.get(..DIGITS).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())).map(str::to_owned)
 }
 
-/// The commit of the clone or the worktree in `root`. Adds the files that change with it to `sources`.
+/// The short name of the commit that is checked out in the clone or worktree at `root`; `None` if it cannot be found.
+/// Adds the files that a new commit would change to `sources`.
 fn checked_out(root: &Path, sources: &mut Vec<PathBuf>) -> Option<String> {
     let mut read = |path: PathBuf| {
         let text = String::from_utf8_lossy(&fs::read(&path).ok()?).trim_end().to_owned();
         sources.push(path);
         Some(text)
     };
+    // In a worktree, `.git` is a file that names the worktree's own git folder.
     let link = read(root.join(".git"));
-    let own = root.join(link.as_deref().and_then(|link| link.strip_prefix("gitdir: ")).unwrap_or(".git"));
-    let head = read(own.join("HEAD"))?;
+    let git_folder = root.join(link.as_deref().and_then(|link| link.strip_prefix("gitdir: ")).unwrap_or(".git"));
+    let head = read(git_folder.join("HEAD"))?;
     let Some(branch) = head.strip_prefix("ref: ") else { return shortened(&head) };
-    let shared = own.join(read(own.join("commondir")).unwrap_or_default());
-    if let Some(commit) = read(shared.join(branch)) {
+    // All worktrees of a clone share the branches, in the folder that `commondir` names.
+    let common_folder = git_folder.join(read(git_folder.join("commondir")).unwrap_or_default());
+    if let Some(commit) = read(common_folder.join(branch)) {
         return shortened(&commit);
     }
-    // The next commit creates the branch's file. Of the files that exist now, it changes only this one.
-    read(own.join("logs/HEAD"));
-    let packed = read(shared.join("packed-refs"))?;
+    // The branch is packed, and has no file of its own until the next commit. Of the files that exist now, that commit
+    // changes only the reflog, so the reflog is read to make it one of the `sources`.
+    read(git_folder.join("logs/HEAD"));
+    let packed = read(common_folder.join("packed-refs"))?;
     shortened(packed.lines().find_map(|line| line.strip_suffix(branch)?.strip_suffix(' '))?)
 }
 
