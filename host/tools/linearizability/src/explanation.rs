@@ -42,19 +42,20 @@ impl fmt::Display for Explanation {
 pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Explanation {
     let mut returns: Vec<Moment> = operations.iter().filter_map(Operation::returned_at).collect();
     returns.sort_unstable();
-    // The first `fits` responses are linearizable, the first `fails` are not; no response at all always is.
-    let mut fits = 0;
-    let mut fails = returns.len();
-    while fails - fits > 1 {
-        let middle = fits.midpoint(fails);
+    // Bisection: the history up to response number `good_count` is linearizable, and that up to `bad_count` is not. A
+    // history without any response always is.
+    let mut good_count = 0;
+    let mut bad_count = returns.len();
+    while bad_count - good_count > 1 {
+        let middle = good_count.midpoint(bad_count);
         match judge(&cut::<M>(operations, returns[middle - 1]), model, steps_max) {
-            Found::Order(_) => fits = middle,
-            Found::Stuck { .. } => fails = middle,
+            Found::Order(_) => good_count = middle,
+            Found::Stuck { .. } => bad_count = middle,
             Found::OutOfSteps { .. } => break,
         }
     }
-    let is_first = fails - fits == 1;
-    let end = returns[fails - 1];
+    let is_first = bad_count - good_count == 1;
+    let end = returns[bad_count - 1];
     let operations = cut::<M>(operations, end);
     let longest = match judge(&operations, model, steps_max) {
         Found::Stuck { longest } | Found::OutOfSteps { longest, .. } => longest,
@@ -65,8 +66,8 @@ pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: 
         opening.push_str(" or before (the step limit was reached before the exact time was known)");
     }
     for operation in operations.iter().filter(|operation| operation.returned_at() == Some(end)) {
-        let what = model.describe(&operation.op, operation.ret());
-        opening.push_str(&format!(", when client {} sees: {what}", operation.process));
+        let description = model.describe(&operation.op, operation.ret());
+        opening.push_str(&format!(", when client {} sees: {description}", operation.process));
     }
     let text = Timeline { model, operations: &operations, longest: &longest, end }.write(opening);
     Explanation { at: end.time(), is_first, placed: longest.len(), text }
@@ -79,8 +80,8 @@ pub(super) fn progress_of<M: Model>(
     longest: &[usize],
 ) -> Explanation {
     let mut is_open: Vec<bool> = operations.iter().map(|operation| operation.ret().is_some()).collect();
-    for &place in longest {
-        is_open[place] = false;
+    for &position in longest {
+        is_open[position] = false;
     }
     let open = operations.iter().zip(is_open).filter(|(_, is_open)| *is_open);
     let last = operations.iter().map(|operation| operation.called).max();
@@ -93,7 +94,8 @@ pub(super) fn progress_of<M: Model>(
     Explanation { at: end.time(), is_first: false, placed: longest.len(), text }
 }
 
-/// The operations as they were known at `end`. Their positions do not change.
+/// The operations as they were known at `end`: later calls have no effect, and later responses are unknown. The
+/// operations keep their positions.
 fn cut<M: Model>(operations: &[Operation<M::Op, M::Ret>], end: Moment) -> Vec<Operation<M::Op, M::Ret>> {
     let mut operations = operations.to_vec();
     for operation in &mut operations {
@@ -106,6 +108,7 @@ fn cut<M: Model>(operations: &[Operation<M::Op, M::Ret>], end: Moment) -> Vec<Op
     operations
 }
 
+/// Draws the end of the longest order that was found, and the operations that could not follow it.
 struct Timeline<'a, M: Model> {
     model: &'a M,
     operations: &'a [Operation<M::Op, M::Ret>],
@@ -114,18 +117,21 @@ struct Timeline<'a, M: Model> {
 }
 
 impl<M: Model> Timeline<'_, M> {
+    /// Returns the text of the explanation: `opening`, followed by the timeline.
     fn write(&self, opening: String) -> String {
         let mut text = opening;
         let placed = &self.longest[self.longest.len().saturating_sub(PLACED_SHOWN_MAX)..];
-        let (open, silent) = self.unplaced();
-        let shown: Vec<usize> = placed.iter().chain(&open).chain(&silent).copied().collect();
+        let (answered_candidates, unanswered_candidates) = self.unplaced();
+        let shown: Vec<usize> =
+            placed.iter().chain(&answered_candidates).chain(&unanswered_candidates).copied().collect();
         // Show the time span of the completed operations. An operation with an unknown outcome may have been called
         // long before.
         let answered =
-            || shown.iter().map(|&place| &self.operations[place]).filter(|operation| operation.ret().is_some());
+            || shown.iter().map(|&position| &self.operations[position]).filter(|operation| operation.ret().is_some());
         let from = answered().map(|operation| operation.called).min().unwrap_or(self.end).time();
         let to = answered().filter_map(Operation::returned_at).max().unwrap_or(self.end).time();
-        let width = shown.iter().map(|&place| self.what(place).chars().count()).max().unwrap_or(0).min(WHAT_WIDTH_MAX);
+        let width =
+            shown.iter().map(|&position| self.what(position).chars().count()).max().unwrap_or(0).min(WHAT_WIDTH_MAX);
 
         let state = self.state_after_longest();
         let count = self.longest.len();
@@ -136,42 +142,42 @@ impl<M: Model> Timeline<'_, M> {
         text.push_str(":\n");
         self.rows(&mut text, placed, from, to, width);
         text.push_str("  none of these fits next:\n");
-        self.rows(&mut text, &open, from, to, width);
-        if !silent.is_empty() {
+        self.rows(&mut text, &answered_candidates, from, to, width);
+        if !unanswered_candidates.is_empty() {
             text.push_str("  not needed or not usable, as their outcome was not known at that time:\n");
-            self.rows(&mut text, &silent, from, to, width);
+            self.rows(&mut text, &unanswered_candidates, from, to, width);
         }
         text
     }
 
-    /// The operations that could come next in the order: the first of those with a response, and the last of those
-    /// without.
+    /// The operations that could come next in the order, as two lists of positions: the first few that have a response,
+    /// and the last few that have none.
     fn unplaced(&self) -> (Vec<usize>, Vec<usize>) {
         let mut is_placed = vec![false; self.operations.len()];
-        for &place in self.longest {
-            is_placed[place] = true;
+        for &position in self.longest {
+            is_placed[position] = true;
         }
         let mut unplaced: Vec<usize> = (0..self.operations.len())
-            .filter(|&place| !is_placed[place] && !matches!(self.operations[place].outcome, Outcome::NoEffect))
+            .filter(|&position| !is_placed[position] && !matches!(self.operations[position].outcome, Outcome::NoEffect))
             .collect();
-        unplaced.sort_by_key(|&place| self.operations[place].called);
-        let (mut open, mut silent): (Vec<usize>, Vec<usize>) =
-            unplaced.into_iter().partition(|&place| self.operations[place].ret().is_some());
-        let first_return = open.iter().filter_map(|&place| self.operations[place].returned_at()).min();
-        open.retain(|&place| first_return.is_none_or(|first| self.operations[place].called <= first));
-        silent.retain(|&place| {
-            let Operation { op, called, .. } = &self.operations[place];
+        unplaced.sort_by_key(|&position| self.operations[position].called);
+        let (mut answered, mut unanswered): (Vec<usize>, Vec<usize>) =
+            unplaced.into_iter().partition(|&position| self.operations[position].ret().is_some());
+        let first_return = answered.iter().filter_map(|&position| self.operations[position].returned_at()).min();
+        answered.retain(|&position| first_return.is_none_or(|first| self.operations[position].called <= first));
+        unanswered.retain(|&position| {
+            let Operation { op, called, .. } = &self.operations[position];
             !self.model.changes_nothing(op, None) && first_return.is_none_or(|first| *called <= first)
         });
-        open.truncate(UNPLACED_SHOWN_MAX);
-        silent.drain(..silent.len().saturating_sub(UNPLACED_SHOWN_MAX));
-        (open, silent)
+        answered.truncate(UNPLACED_SHOWN_MAX);
+        unanswered.drain(..unanswered.len().saturating_sub(UNPLACED_SHOWN_MAX));
+        (answered, unanswered)
     }
 
     fn state_after_longest(&self) -> String {
         let mut state = self.model.init();
-        for &place in self.longest {
-            let operation = &self.operations[place];
+        for &position in self.longest {
+            let operation = &self.operations[position];
             if let Some(next) = self.model.step(&state, &operation.op, operation.ret()) {
                 state = next;
             }
@@ -179,27 +185,29 @@ impl<M: Model> Timeline<'_, M> {
         self.model.describe_state(&state)
     }
 
-    fn what(&self, place: usize) -> String {
-        let Operation { op, outcome, .. } = &self.operations[place];
+    fn what(&self, position: usize) -> String {
+        let Operation { op, outcome, .. } = &self.operations[position];
         match outcome {
             Outcome::Returned { ret, .. } => self.model.describe(op, Some(ret)),
             Outcome::Unknown | Outcome::NoEffect => format!("{} -> ?", self.model.describe(op, None)),
         }
     }
 
-    fn rows(&self, text: &mut String, places: &[usize], from: u64, to: u64, width: usize) {
-        for &place in places {
-            let operation = &self.operations[place];
+    /// Appends one row for each of these operations. The bars show the time from `from` to `to`, and the descriptions
+    /// are padded to `width` characters.
+    fn rows(&self, text: &mut String, positions: &[usize], from: u64, to: u64, width: usize) {
+        for &position in positions {
+            let operation = &self.operations[position];
             let called = operation.called.time();
             let returned = operation.returned_at().map(Moment::time);
-            let what: String = self.what(place).chars().take(WHAT_WIDTH_MAX).collect();
+            let description: String = self.what(position).chars().take(WHAT_WIDTH_MAX).collect();
             let times = match returned {
                 Some(returned) => format!("{called}..{returned}"),
                 None => format!("{called}.."),
             };
             let since = |time: u64| time.clamp(from, to) - from;
             let bar = bar(since(called), returned.map(since), to - from);
-            let row = format!("    client {:<4} {what:<width$}  {times:<17} {bar}", operation.process);
+            let row = format!("    client {:<4} {description:<width$}  {times:<17} {bar}", operation.process);
             text.push_str(row.trim_end());
             text.push('\n');
         }

@@ -106,10 +106,13 @@ impl Model for Kv {
     fn may_help(&self, state: &Self::State, unknown: &KvOp, open: &KvOp, ret: &KvRet) -> bool {
         let version = state.as_ref().map_or(0, |(_, version)| *version);
         let is_delete = *unknown == KvOp::Delete;
-        let towards = |wanted: u64| is_delete || wanted > version;
+        // Whether `unknown` can bring the key closer to the version that `open` must have found; 0 stands for absence.
+        let leads_toward = |wanted: u64| is_delete || wanted > version;
         match (open, ret) {
-            (KvOp::Get, KvRet::Value(seen)) => towards(seen.as_ref().map_or(0, |(_, version)| *version)),
-            (KvOp::Put(_) | KvOp::CompareAndSet { .. }, KvRet::Version(written)) => towards(written.saturating_sub(1)),
+            (KvOp::Get, KvRet::Value(seen)) => leads_toward(seen.as_ref().map_or(0, |(_, version)| *version)),
+            (KvOp::Put(_) | KvOp::CompareAndSet { .. }, KvRet::Version(written)) => {
+                leads_toward(written.saturating_sub(1))
+            }
             // Here and below: if the key is already present, or the value is already different, `open` needs no help.
             (KvOp::Delete, KvRet::Existed(existed)) => *existed == state.is_none(),
             (KvOp::CompareAndSet { expected, .. }, KvRet::Refused) => {
@@ -125,19 +128,19 @@ impl Model for Kv {
     fn simplify(&self, mut operations: Vec<Operation<KvOp, KvRet>>) -> Vec<Operation<KvOp, KvRet>> {
         let mut names: HashMap<Value, Value> = HashMap::new();
         for Operation { op, outcome, .. } in &operations {
-            let spoken_of = match (op, outcome) {
+            let observed_value = match (op, outcome) {
                 (_, Outcome::NoEffect) => None,
                 (KvOp::CompareAndSet { expected, .. }, _) => expected.as_ref(),
                 (_, Outcome::Returned { ret: KvRet::Value(Some((value, _))), .. }) => Some(value),
                 _ => None,
             };
-            if let Some(value) = spoken_of {
+            if let Some(value) = observed_value {
                 let name = names.len() as u64 + 1;
                 names.entry(value.clone()).or_insert_with(|| Value::from(name.to_le_bytes()));
             }
         }
-        let unspoken = Value::from(0_u64.to_le_bytes());
-        let rename = |value: &mut Value| *value = names.get(value).unwrap_or(&unspoken).clone();
+        let unobserved_name = Value::from(0_u64.to_le_bytes());
+        let rename = |value: &mut Value| *value = names.get(value).unwrap_or(&unobserved_name).clone();
         for Operation { op, outcome, .. } in &mut operations {
             match op {
                 KvOp::Put(value) => rename(value),
@@ -162,7 +165,8 @@ impl Model for Kv {
     }
 }
 
-/// The state after a write. `None` if the response `ret` has another version.
+/// The state after a write, which is always `Some` value. The outer `None` means that the write is impossible, because
+/// the response `ret` has another version.
 fn write(state: &Option<(Value, u64)>, value: &Value, ret: Option<&KvRet>) -> Option<Option<(Value, u64)>> {
     let version = state.as_ref().map_or(0, |(_, version)| *version) + 1;
     match ret {

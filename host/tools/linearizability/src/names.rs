@@ -1,5 +1,5 @@
-//! What calls by a machine's name may return: the cluster as one object, in which each name leads to one versioned value or to
-//! none. So a call that reaches a machine after it has lost the name has no place in any order.
+//! What calls by a machine's name may return: the cluster as one object, in which each name leads to one versioned
+//! value or to none. So a call that reaches a machine after it has lost the name has no place in any order.
 
 use std::collections::HashSet;
 
@@ -52,9 +52,15 @@ impl Model for Names {
             Op::Put(name, value) => {
                 let version = state[name]?.version + 1;
                 state[name] = Some(Content { value, version });
-                ret.is_none_or(|ret| ret.version == version).then_some(())?;
+                if ret.is_some_and(|ret| ret.version != version) {
+                    return None;
+                }
             }
-            Op::Get(name) => (ret.is_none() || state[name].as_ref() == ret).then_some(())?,
+            Op::Get(name) => {
+                if ret.is_some() && state[name].as_ref() != ret {
+                    return None;
+                }
+            }
             Op::Bind(name, content) => state[name] = content,
             Op::Rename(from, to) => state[to] = Some(state[from].take()?),
         }

@@ -31,6 +31,7 @@ impl OpenList {
         self.next.len() / 2
     }
 
+    /// The earliest entry, or the end if the list is empty.
     pub(super) fn first(&self) -> usize {
         self.after(self.next.len() - 1)
     }
@@ -67,6 +68,8 @@ impl OpenList {
         entry == self.len() + index
     }
 
+    /// Takes the call and the return of an operation out of the list. They keep their own links, so that
+    /// [`Self::unlift`] can put them back.
     pub(super) fn lift(&mut self, index: usize) {
         self.unlink(index);
         self.unlink(self.len() + index);
@@ -126,6 +129,8 @@ impl PlacedSet {
         self.len -= 1;
     }
 
+    /// A short value that identifies the set: the number of the first word that is not full, and the words from there
+    /// up to `top`.
     pub(super) fn key(&self) -> Box<[u64]> {
         let start = self.first_open / 64;
         let end = self.top.div_ceil(64).max(start);

@@ -59,10 +59,10 @@ pub(super) fn judge<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M
 /// Searches for an order of one object's operations that `model` allows, with at most `steps_max` of its steps.
 pub fn find_order<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
     let mut search = Search::new(operations, model, steps_max);
-    let ended = search.run();
+    let result = search.run();
     let longest = search.longest;
     let order = search.places(longest);
-    match ended {
+    match result {
         Ok(true) => Found::Order(order),
         Ok(false) => Found::Stuck { longest: order },
         Err(OutOfSteps) => Found::OutOfSteps { after: steps_max, longest: order },
@@ -74,6 +74,7 @@ struct OutOfSteps;
 
 /// An operation whose response is known.
 struct Known<'a, M: Model> {
+    /// The operation's position in the slice that is searched.
     place: usize,
     op: &'a M::Op,
     ret: &'a M::Ret,
@@ -81,13 +82,16 @@ struct Known<'a, M: Model> {
     changes_nothing: bool,
 }
 
+/// An operation that is placed in the order.
 #[derive(Clone, Copy)]
 enum Choice {
+    /// The operation at this index of `Search::known`.
     Known(usize),
+    /// The next operation of the group at this index of `Search::unknown`.
     Unknown(usize),
 }
 
-/// A position in the placing, to which the search can return.
+/// A state of the order under construction, to which the search can return by undoing later choices.
 #[derive(Clone, Copy)]
 struct Mark {
     placed: usize,
@@ -100,12 +104,13 @@ struct Config<State> {
     parent: usize,
     /// Number of configurations before this one on its path.
     generation: usize,
-    /// The position in the placing at the parent.
+    /// The order under construction as it was at the parent.
     before: Mark,
     /// The operations that were placed after the parent's.
     placed: Box<[Choice]>,
     /// Total number of known operations that are placed.
     known: usize,
+    /// Total number of operations with an unknown outcome that are placed.
     unknown: usize,
     state: State,
 }
@@ -117,9 +122,17 @@ enum Next {
     Known,
 }
 
-/// A step to try. The last element is its configuration. The greatest trial comes first; among equals, the children of
-/// the latest and thus deepest parent, and among these the one that was added first.
-type Trial = (i64, Next, usize, Reverse<usize>);
+/// A step that the search has yet to try. The greatest trial comes first, and the fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Trial {
+    /// How promising the step is; see [`promise`].
+    score: i64,
+    kind: Next,
+    /// The parent of `config`. Among equals, the children of the latest and thus deepest parent come first.
+    parent: usize,
+    /// The configuration from which to continue. Among siblings, the one that was added first comes first.
+    config: Reverse<usize>,
+}
 
 /// For each distinct set of known operations and state, the minimal sets of unknown operations it was reached with.
 type Seen<State> = HashMap<(Box<[u64]>, State), Vec<Taken>, BuildHasherDefault<DefaultHasher>>;
@@ -130,6 +143,7 @@ struct Search<'a, M: Model> {
     unknown: Vec<Unknowns<'a, M>>,
     /// The operations that are not placed in the configuration `current`.
     open: OpenList,
+    /// The order under construction.
     placed: Vec<Choice>,
     placed_known: PlacedSet,
     current: usize,
@@ -193,10 +207,10 @@ impl<'a, M: Model> Search<'a, M> {
             if self.configs[self.longest].known == self.known.len() {
                 return Ok(true);
             }
-            match self.trials.pop() {
-                Some((_, Next::Known, _, Reverse(config))) => self.try_known(config)?,
-                Some((_, Next::Unknown, _, Reverse(config))) => self.try_unknown(config)?,
-                None => return Ok(false),
+            let Some(Trial { kind, config: Reverse(config), .. }) = self.trials.pop() else { return Ok(false) };
+            match kind {
+                Next::Known => self.try_known(config)?,
+                Next::Unknown => self.try_unknown(config)?,
             }
         }
     }
@@ -216,7 +230,9 @@ impl<'a, M: Model> Search<'a, M> {
             }
         }
         let Config { parent, known, unknown, .. } = self.configs[config];
-        self.trials.push((promise(known, unknown + 1), Next::Unknown, parent, Reverse(config)));
+        // Unknown operations are tried from here only later, when nothing more promising is left.
+        let score = promise(known, unknown + 1);
+        self.trials.push(Trial { score, kind: Next::Unknown, parent, config: Reverse(config) });
         Ok(())
     }
 
@@ -249,11 +265,13 @@ impl<'a, M: Model> Search<'a, M> {
             let Known { op: open, ret, .. } = self.known[index];
             self.model.may_help(state, op, open, ret)
         });
-        self.count_steps(helped.map_or_else(|| self.open.calls().count(), |asked| asked + 1))?;
+        // Each question to the model counts as a step.
+        self.count_steps(helped.map_or_else(|| self.open.calls().count(), |position| position + 1))?;
         Ok(helped.is_some())
     }
 
-    /// Adds the current placing as a configuration, unless an earlier one makes it redundant. Then undoes the placing.
+    /// Adds the order under construction, which leads to `state`, as a child of the current configuration, unless an
+    /// earlier configuration makes it redundant. Then undoes all choices since `before`.
     fn add(&mut self, before: Mark, state: M::State) -> Result<(), OutOfSteps> {
         self.place_what_changes_nothing(&state)?;
         if self.is_new(&state) {
@@ -261,7 +279,12 @@ impl<'a, M: Model> Search<'a, M> {
             let unknown = self.placed.len() - known;
             let generation = self.configs[self.current].generation + 1;
             let placed = self.placed[before.placed..].into();
-            self.trials.push((promise(known, unknown), Next::Known, self.current, Reverse(self.configs.len())));
+            self.trials.push(Trial {
+                score: promise(known, unknown),
+                kind: Next::Known,
+                parent: self.current,
+                config: Reverse(self.configs.len()),
+            });
             if known > self.configs[self.longest].known {
                 self.longest = self.configs.len();
             }
@@ -271,8 +294,9 @@ impl<'a, M: Model> Search<'a, M> {
         Ok(())
     }
 
-    /// Rule 1. What did not fit before an operation was placed here does not fit after it, in the same state, and the
-    /// set of operations that may come next only grows: one pass is enough.
+    /// Applies rule 1: places each operation that may come next, fits `state`, and never changes anything. One pass is
+    /// enough: the state stays the same, so an operation that did not fit earlier in the pass does not fit later
+    /// either.
     fn place_what_changes_nothing(&mut self, state: &M::State) -> Result<(), OutOfSteps> {
         let mut entry = self.open.first();
         while let Some(index) = self.open.call(entry) {
@@ -303,18 +327,19 @@ impl<'a, M: Model> Search<'a, M> {
     /// current one.
     fn is_new(&mut self, state: &M::State) -> bool {
         let taken = unknowns::taken(&self.unknown);
-        let least = self.seen.entry((self.placed_known.key(), state.clone())).or_default();
+        let minimal_sets = self.seen.entry((self.placed_known.key(), state.clone())).or_default();
         // Count a long comparison as steps too. Otherwise the limit would not bound the work.
-        self.steps += least.len() as u64 / 16;
-        if least.iter().any(|seen| is_subset(seen, &taken)) {
+        self.steps += minimal_sets.len() as u64 / 16;
+        if minimal_sets.iter().any(|earlier| is_subset(earlier, &taken)) {
             return false;
         }
-        least.retain(|seen| !is_subset(&taken, seen));
-        least.push(taken);
+        minimal_sets.retain(|earlier| !is_subset(&taken, earlier));
+        minimal_sets.push(taken);
         true
     }
 
-    /// Changes the placing to that of another configuration: back to the last common one, and forward from there.
+    /// Changes the order under construction to that of another configuration: undoes choices back to the last common
+    /// ancestor, and repeats the choices from there to `config`.
     fn go_to(&mut self, config: usize) {
         let mut ahead = Vec::new();
         let mut target = config;
@@ -365,7 +390,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.placed_known.top = mark.top;
     }
 
-    /// The order that leads to a configuration. Works even if the search stopped in the middle of another one.
+    /// The positions of the operations in the order that leads to a configuration. This starts again from the root, so
+    /// it works even if the search stopped in the middle of another configuration.
     fn places(&mut self, config: usize) -> Vec<usize> {
         self.undo_to(self.configs[0].before);
         self.current = 0;

@@ -10,6 +10,7 @@ pub(super) type Taken = Box<[(u32, u32)]>;
 /// Unknown operations with the same request, in the order of their calls. The first `taken` are placed.
 pub(super) struct Unknowns<'a, M: Model> {
     pub(super) op: &'a M::Op,
+    /// When each operation was called, and its position in the slice that is searched.
     pub(super) calls: Vec<(Moment, usize)>,
     pub(super) taken: usize,
 }

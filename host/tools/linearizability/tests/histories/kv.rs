@@ -13,7 +13,7 @@ fn cas(expected: Option<&str>, value: &str) -> KvOp {
     KvOp::compare_and_set(expected.map(str::as_bytes), value)
 }
 
-/// Operations on one key, one after the other.
+/// Whether these operations on one key are linearizable if they run one after the other.
 fn in_turn(rows: &[(KvOp, KvRet)]) -> bool {
     let mut history = KvHistory::new();
     for (time, (op, ret)) in (0..).step_by(10).zip(rows) {

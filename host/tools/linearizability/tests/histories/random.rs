@@ -187,7 +187,7 @@ where
     M: Model<Op = O::Op, Ret = O::Ret>,
 {
     let mut linearizable = 0;
-    let mut not = 0;
+    let mut not_linearizable = 0;
     for seed in seeds {
         let mut rng = Rng::with_seed(seed);
         let operations = rng.usize(2..=7);
@@ -213,27 +213,32 @@ where
             }
             Found::Stuck { longest } => {
                 assert!(!expected, "seed {seed}: {longest:?}\n{history:?}");
-                not += 1;
+                not_linearizable += 1;
             }
             Found::OutOfSteps { after, .. } => panic!("seed {seed}: undecided after {after} steps"),
         }
     }
-    (linearizable, not)
+    (linearizable, not_linearizable)
 }
 
 #[test]
 fn registers_get_the_verdict_of_brute_force() {
-    let (linearizable, not) = compare::<Option<u64>, _>(0..20_000, 40, &Register, register_op, other_register_ret);
-    assert!(linearizable > 4_000 && not > 4_000, "{linearizable} linearizable, {not} not: one side is hardly tested");
+    let (linearizable, not_linearizable) =
+        compare::<Option<u64>, _>(0..20_000, 40, &Register, register_op, other_register_ret);
+    assert!(
+        linearizable > 4_000 && not_linearizable > 4_000,
+        "{linearizable} linearizable, {not_linearizable} not: one side is hardly tested"
+    );
 }
 
 #[test]
 fn keys_get_the_verdict_of_brute_force() {
     for values in [2, 3, 100] {
-        let (linearizable, not) = compare::<Store, _>(0..10_000, 40, &Kv, |rng, _| kv_op(rng, values), other_kv_ret);
+        let (linearizable, not_linearizable) =
+            compare::<Store, _>(0..10_000, 40, &Kv, |rng, _| kv_op(rng, values), other_kv_ret);
         assert!(
-            linearizable > 2_000 && not > 2_000,
-            "{linearizable} linearizable, {not} not: one side is hardly tested"
+            linearizable > 2_000 && not_linearizable > 2_000,
+            "{linearizable} linearizable, {not_linearizable} not: one side is hardly tested"
         );
     }
 }
@@ -241,10 +246,18 @@ fn keys_get_the_verdict_of_brute_force() {
 /// Most outcomes are unknown, so that few responses depend on many possible writes.
 #[test]
 fn mostly_unknown_histories_get_the_verdict_of_brute_force() {
-    let (linearizable, not) = compare::<Store, _>(0..10_000, 80, &Kv, |rng, _| kv_op(rng, 2), other_kv_ret);
-    assert!(linearizable > 2_000 && not > 1_000, "{linearizable} linearizable, {not} not: one side is hardly tested");
-    let (linearizable, not) = compare::<Option<u64>, _>(0..10_000, 80, &Register, register_op, other_register_ret);
-    assert!(linearizable > 2_000 && not > 1_000, "{linearizable} linearizable, {not} not: one side is hardly tested");
+    let (linearizable, not_linearizable) =
+        compare::<Store, _>(0..10_000, 80, &Kv, |rng, _| kv_op(rng, 2), other_kv_ret);
+    assert!(
+        linearizable > 2_000 && not_linearizable > 1_000,
+        "{linearizable} linearizable, {not_linearizable} not: one side is hardly tested"
+    );
+    let (linearizable, not_linearizable) =
+        compare::<Option<u64>, _>(0..10_000, 80, &Register, register_op, other_register_ret);
+    assert!(
+        linearizable > 2_000 && not_linearizable > 1_000,
+        "{linearizable} linearizable, {not_linearizable} not: one side is hardly tested"
+    );
 }
 
 #[test]
