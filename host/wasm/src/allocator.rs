@@ -1,9 +1,9 @@
 //! Keeps the host's own stack frames out of a guest's stack limit.
 //!
-//! To return rows or an error from an import, Wasmtime calls the guest's allocator. That call would get what is left of the
-//! guest's stack, less the host's frames in between, whose size depends on how the host was compiled. Near the limit, one build
-//! would trap and another would not. So the allocator gets a stack limit of its own. It cannot call imports, so a guest needs at
-//! most twice its stack.
+//! To return rows or an error from an import, Wasmtime calls the guest's allocator. That call would get what is left of
+//! the guest's stack, less the host's frames in between, whose size depends on how the host was compiled. Near the
+//! limit, one build would trap and another would not. So the allocator gets a stack limit of its own. It cannot call
+//! imports, so a guest needs at most twice its stack.
 //!
 //! [`Imports`] is the only way to offer a function, and it does this for every result. clippy.toml forbids the others.
 
@@ -26,7 +26,8 @@ use wasmtime::{
 /// The limit while no guest runs. Wasmtime sets a new one at the next call of a guest.
 const NO_LIMIT: usize = usize::MAX;
 
-/// Where the context of a component instance points to that of its store. It comes before the fields that depend on the component.
+/// Where the context of a component instance points to that of its store. It comes before the fields that depend on the
+/// component.
 static STORE_OFFSET: LazyLock<u32> =
     LazyLock::new(|| VMComponentOffsets::new(HostPtr, &Component::default()).vm_store_context());
 
@@ -52,7 +53,8 @@ impl<T> Imports<T> {
 }
 
 impl<T> Interface<'_, T> {
-    /// Offers a function with a result.
+    /// Offers a function that has a result. The guest's allocator gets a stack limit of its own while it takes that
+    /// result.
     pub(crate) fn function<P: ComponentNamedList + Lift + 'static, R: Lower + 'static>(
         &mut self,
         name: &str,
@@ -61,7 +63,7 @@ impl<T> Interface<'_, T> {
         self.0.func_wrap(name, move |store, params| Ok((OnOwnStack(answer(store, params)?),)))
     }
 
-    /// Offers a function without one.
+    /// Offers a function that has no result, and so never calls the guest's allocator.
     pub(crate) fn procedure<P: ComponentNamedList + Lift + 'static>(
         &mut self,
         name: &str,
@@ -74,19 +76,21 @@ impl<T> Interface<'_, T> {
 /// The result of an import. To the guest it is a `T`.
 struct OnOwnStack<T>(T);
 
-/// Runs `lower`, in which each call of the guest has a whole stack.
+/// Runs `lower`, which copies a result into the guest. Each call of the guest within `lower` gets a whole stack,
+/// because Wasmtime sets a new limit when it finds none.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to its stack limit")]
 fn without_limit<T, R>(cx: &mut LowerContext<'_, T>, lower: impl FnOnce(&mut LowerContext<'_, T>) -> R) -> R {
-    // SAFETY: these are the offsets by which compiled code finds the limit. The store outlives `cx`, and only this thread uses it.
+    // SAFETY: these are the offsets by which compiled code finds the limit. The store outlives `cx`, and only this
+    // thread uses it.
     let limit = unsafe {
         let context = cx.instance().vmctx().byte_add(*STORE_OFFSET as usize);
         context.cast::<NonNull<usize>>().read().byte_add(HostPtr.vm_store_context().stack_limit().into())
     };
     // SAFETY: see above. The guest's waiting frames go on only after the limit is back; after a panic they never do.
-    let outer = unsafe { limit.replace(NO_LIMIT) };
+    let callers_limit = unsafe { limit.replace(NO_LIMIT) };
     let result = lower(cx);
     // SAFETY: see above.
-    unsafe { limit.write(outer) };
+    unsafe { limit.write(callers_limit) };
     result
 }
 

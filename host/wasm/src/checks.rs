@@ -1,5 +1,5 @@
-//! The reads that a module's writes name as their checks, with the method option `telegraft_check` (docs/modules/contract.md). The
-//! module declares that option itself, so it needs no file of Telegraft.
+//! The reads that a module's writes name as their checks, with the method option `telegraft_check`
+//! (docs/modules/contract.md). The module declares that option itself, so it needs no file of Telegraft.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,8 @@ use prost_reflect::{DescriptorPool, Kind};
 
 const OPTION: &str = "telegraft_check";
 
-// The parts of `google.protobuf.FileDescriptorSet` that lead to the options. `prost-reflect` panics at options that it cannot decode.
+// The parts of `google.protobuf.FileDescriptorSet` that lead to the options. `prost-reflect` panics at options that it
+// cannot decode.
 #[derive(Message)]
 struct Files {
     #[prost(message, repeated, tag = "1")]
@@ -42,23 +43,24 @@ struct Method {
     options: Vec<u8>,
 }
 
-/// The full names of the methods that have the option, each with that of the method that it names. `pool` has the `descriptors`.
+/// Maps the full name of each method that has the option to the full name of its check. `pool` was built from
+/// `descriptors`.
 pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap<String, String>, DecodeError> {
-    let options = pool.all_extensions().filter(|one| {
-        one.name() == OPTION
-            && one.kind() == Kind::String
-            && one.containing_message().full_name() == "google.protobuf.MethodOptions"
+    let options = pool.all_extensions().filter(|extension| {
+        extension.name() == OPTION
+            && extension.kind() == Kind::String
+            && extension.containing_message().full_name() == "google.protobuf.MethodOptions"
     });
-    let numbers = options.map(|option| option.number()).collect::<Vec<_>>();
+    let field_numbers = options.map(|option| option.number()).collect::<Vec<_>>();
     let mut checks = HashMap::new();
-    if numbers.is_empty() {
+    if field_numbers.is_empty() {
         return Ok(checks);
     }
     for File { package, services } in Files::decode(descriptors)?.files {
         for Service { name, methods } in services {
             let service = if package.is_empty() { name } else { format!("{package}.{name}") };
             for Method { name, options } in methods {
-                if let Some(check) = text(&options, &numbers)? {
+                if let Some(check) = text(&options, &field_numbers)? {
                     let check = if check.contains('/') { check } else { format!("{service}/{check}") };
                     checks.insert(format!("{service}/{name}"), check);
                 }
@@ -68,16 +70,17 @@ pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap
     Ok(checks)
 }
 
-/// The last text in a message whose field has one of these numbers.
+/// The text of the last field in an encoded message that has one of these field numbers; `None` if there is no such
+/// field.
 fn text(mut message: &[u8], numbers: &[u32]) -> Result<Option<String>, DecodeError> {
-    let mut found = None;
+    let mut last_text = None;
     while !message.is_empty() {
         let (number, wire_type) = decode_key(&mut message)?;
         if numbers.contains(&number) {
-            string::merge(wire_type, found.insert(String::new()), &mut message, DecodeContext::default())?;
+            string::merge(wire_type, last_text.insert(String::new()), &mut message, DecodeContext::default())?;
         } else {
             skip_field(wire_type, number, &mut message, DecodeContext::default())?;
         }
     }
-    Ok(found)
+    Ok(last_text)
 }

@@ -1,5 +1,6 @@
-//! Draws the items of a guest's lists on the host's [budget](telegraft_ports::memory) while Wasmtime copies them. They may all point
-//! to one long text, so the copies can be far larger than the guest's memory.
+//! Reserves the items of a guest's lists in the host's [memory budget](telegraft_ports::memory) while Wasmtime copies
+//! them out of the guest. All items may point to one long text, so the copies can be far larger than the guest's
+//! memory.
 
 use telegraft_ports::{MachineFault, memory};
 use wasmtime::component::{
@@ -34,10 +35,10 @@ impl Item for calls::Header {
     }
 }
 
-/// An item, and the bytes that it has drawn.
+/// An item of a list, and the bytes that are reserved for it in the budget.
 pub(crate) struct Drawn<V>(V, u64);
 
-/// The bytes of a list. They are returned on drop.
+/// The bytes that are reserved for a whole list. They return to the budget on drop.
 pub(crate) struct Taken(u64);
 
 impl Drop for Taken {
@@ -46,12 +47,14 @@ impl Drop for Taken {
     }
 }
 
-/// Takes a list apart. The bytes of one that never gets here are returned at the end of the call, which has failed.
+/// Splits a list into its plain items and one reservation for all of them. If a list never gets here, its call has
+/// failed, and the end of that call returns the bytes.
 pub(crate) fn items<V>(list: Vec<Drawn<V>>) -> (Vec<V>, Taken) {
-    let taken = Taken(list.iter().map(|item| item.1).sum());
-    (list.into_iter().map(|item| item.0).collect(), taken)
+    let reservation = Taken(list.iter().map(|item| item.1).sum());
+    (list.into_iter().map(|item| item.0).collect(), reservation)
 }
 
+/// Reserves an item's bytes. Fails with a fault of this host if its budget has no room for them.
 fn draw<V: Item>(item: V) -> wasmtime::Result<Drawn<V>> {
     let bytes = item.bytes().saturating_sub(FREE_BYTES) as u64;
     if bytes == 0 || memory::grow(bytes) {
@@ -85,7 +88,7 @@ unsafe impl<V: Item> Lift for Drawn<V> {
     }
 }
 
-/// A [`calls::HttpRequest`] whose headers are drawn.
+/// A [`calls::HttpRequest`] whose headers are reserved in the budget.
 #[derive(ComponentType, Lift)]
 #[component(record)]
 pub(crate) struct HttpRequest {
@@ -102,7 +105,7 @@ impl HttpRequest {
     /// The request, and the bytes of its headers.
     pub(crate) fn into_parts(self) -> (calls::HttpRequest, Taken) {
         let Self { method, url, headers, body, timeout_ms, retry } = self;
-        let (headers, taken) = items(headers);
-        (calls::HttpRequest { method, url, headers, body, timeout_ms, retry }, taken)
+        let (headers, reservation) = items(headers);
+        (calls::HttpRequest { method, url, headers, body, timeout_ms, retry }, reservation)
     }
 }

@@ -35,13 +35,13 @@ pub const PROCESSOR: &str = std::env::consts::ARCH;
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 4;
 
-/// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a later
-/// Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use it.
-/// If a new one has state, `compiler::extend` must know it.
+/// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a
+/// later Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use
+/// it. If a new one has state, `compiler::extend` must know it.
 ///
-/// Of `GC`, modules get only subtypes of functions: `GC_TYPES` is off, and Wasmtime is built without a collector, which exceptions
-/// need too. Threads race, async component functions interleave in an order that the host chooses, and the growth of a 64-bit
-/// memory is bounded by address space, which differs between hosts.
+/// Of `GC`, modules get only subtypes of functions: `GC_TYPES` is off, and Wasmtime is built without a collector, which
+/// exceptions need too. Threads race, async component functions interleave in an order that the host chooses, and the
+/// growth of a 64-bit memory is bounded by address space, which differs between hosts.
 pub const PROPOSALS: WasmFeatures = WasmFeatures::FLOATS
     .union(WasmFeatures::MUTABLE_GLOBAL)
     .union(WasmFeatures::SATURATING_FLOAT_TO_INT)
@@ -58,15 +58,16 @@ pub const PROPOSALS: WasmFeatures = WasmFeatures::FLOATS
     .union(WasmFeatures::GC)
     .union(WasmFeatures::COMPONENT_MODEL);
 
-/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, at most
-/// [`KEPT_INSTANCES_MAX`] are kept for reuse, and at most [`SPARE_INSTANCES_MAX`] wait, so that applying entries and inspecting
-/// uploads always find one.
+/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, at
+/// most [`KEPT_INSTANCES_MAX`] are kept for reuse, and at most [`SPARE_INSTANCES_MAX`] wait, so that applying entries
+/// and inspecting uploads always find one.
 pub(crate) const INSTANCES_MAX: u32 = 192;
 
 /// Maximum number of restored instances that wait for a call.
 pub(crate) const SPARE_INSTANCES_MAX: u32 = 64;
 
-/// Maximum number of guest instances that machines keep for reuse, for entries or for reads. Further machines get fresh ones.
+/// Maximum number of guest instances that machines keep for reuse, for entries or for reads. Further machines get fresh
+/// ones.
 pub(crate) const KEPT_INSTANCES_MAX: u32 = 64;
 
 /// Maximum number of reads that run in one engine at a time, each in one instance.
@@ -86,8 +87,8 @@ const TABLES_PER_COMPONENT_MAX: u32 = 4;
 pub(crate) const TABLE_ELEMENTS_MAX: usize = 65_536;
 
 /// Size of a guest's stack, in bytes. It is fixed, because with a larger stack on one host a recursion would succeed on
-/// that host only. An optimized Wasmtime counts it from the very frame that calls the guest, so it is equal in all builds, which
-/// `make optimized-check` verifies. See also [`crate::allocator`].
+/// that host only. An optimized Wasmtime counts it from the very frame that calls the guest, so it is equal in all
+/// builds, which `make optimized-check` verifies. See also [`crate::allocator`].
 const WASM_STACK_BYTES: usize = 512 << 10;
 
 /// Fuel for instantiation (start functions, initialization). The amount used differs between platforms, so a guest's
@@ -182,7 +183,8 @@ fn config() -> wasmtime::Result<Config> {
     // Async component functions interleave in an order that the host chooses.
     config.concurrency_support(false);
     config.max_wasm_stack(WASM_STACK_BYTES);
-    // Only for the log: the stack of a failed call, and the instruction of each frame. Neither changes the compiled code.
+    // Only for the log: the stack of a failed call, and the instruction of each frame. Neither changes the compiled
+    // code.
     config.wasm_backtrace_max_frames(NonZero::new(FRAMES_MAX));
     config.generate_address_map(true);
     config.parallel_compilation(true);

@@ -1,5 +1,6 @@
-//! Begins and bounds a [`Grace`](crate::state::Grace). If the host ends a call, the Wasm stack of an interpreter does not show
-//! the author's code. So such a guest runs on for a while, to raise the error and log it.
+//! Begins and bounds a [`Grace`](crate::state::Grace): a short time in which a guest runs on after the host has ended
+//! its call. The Wasm stack of a guest in an interpreted language shows only the interpreter, and not the author's
+//! code. In a grace, the interpreter can raise the error and log its own stack.
 //!
 //! | the end | who gets a grace | how it learns of the end |
 //! |---|---|---|
@@ -7,7 +8,7 @@
 //! | by an event, an alarm or a call | a [script](crate::lines) | the error of its next statement |
 //! | of memory | a script | the memory does not grow |
 //!
-//! Wasmtime offers none at the end of fuel.
+//! A call that runs out of fuel gets no grace, because Wasmtime traps at once.
 
 use telegraft_ports::Ended;
 use wasmtime::{StoreContextMut, WasmBacktrace};
@@ -23,7 +24,8 @@ const REQUESTS_MAX: u32 = 8;
 /// The store of the instance that calls an import.
 pub(crate) type Calling<'a> = StoreContextMut<'a, GuestState>;
 
-/// Begins the grace of a call that an import has just ended, and returns the error for the guest. Returns `unwind` if it gets none.
+/// Begins the grace of a call that an import has just ended, and returns the message that the guest gets as its error.
+/// If the guest gets no grace, returns `Err(unwind)`, which unwinds it at once.
 #[cold]
 pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime::Result<String> {
     let call = &store.data().call;
@@ -32,6 +34,7 @@ pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime
         _ => return Err(unwind),
     };
     let stack = Stack::of(&WasmBacktrace::capture(&store));
+    // A guest with line tables needs no grace, because its Wasm stack already shows the author's code.
     if stack.as_ref().is_some_and(|stack| stack.has_sources) {
         return Err(unwind);
     }
@@ -41,7 +44,11 @@ pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime
     bound(&mut store).map(|()| cause.to_string())
 }
 
-/// Notes the call's fuel and limits the rest, if a grace has begun without that.
+/// If a grace has begun, records the fuel that the call had left, and limits the fuel for the grace. Does nothing the
+/// second time.
+///
+/// A grace for memory begins where the store is not at hand, so imports call this before they do anything for the
+/// guest.
 pub(crate) fn bound(store: &mut Calling<'_>) -> wasmtime::Result<()> {
     if store.data().call.grace.as_ref().is_none_or(|grace| grace.fuel_left.is_some()) {
         return Ok(());
@@ -53,7 +60,8 @@ pub(crate) fn bound(store: &mut Calling<'_>) -> wasmtime::Result<()> {
     store.set_fuel(fuel_left.min(FUEL_MAX))
 }
 
-/// Why a statement or an output is refused; `None` if the call has not ended. Unwinds a guest that has had too many.
+/// Why a statement or an output is refused: during a grace, all of them are. Returns `None` outside a grace. Fails,
+/// which unwinds the guest, after more than [`REQUESTS_MAX`] of them.
 pub(crate) fn refusal(store: &mut Calling<'_>) -> wasmtime::Result<Option<String>> {
     bound(store)?;
     let Some(grace) = &mut store.data_mut().call.grace else { return Ok(None) };

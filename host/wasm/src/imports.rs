@@ -1,5 +1,5 @@
-//! The functions that a guest may call: the WIT imports `store`, `settings`, `files` and `log`, as a thin layer over [`Database`] and
-//! [`Lines`](crate::lines::Lines), and the way to [`outputs`](crate::outputs).
+//! The functions that a guest may call: the WIT imports `store`, `settings`, `files` and `log`, as a thin layer over
+//! [`Database`] and [`Lines`](crate::lines::Lines), and the way to [`outputs`](crate::outputs).
 
 use telegraft_ports::Cause;
 use telegraft_sqlite::{Database, FileUse, Rows, SqlEnd, StoreError, Value, stored_files::StoredFile};
@@ -22,17 +22,18 @@ use crate::{
 /// Bytes that each value or log line counts in addition to its own bytes.
 const VALUE_BYTES: usize = 16;
 
-/// The same for the lookup of a setting or a file, which costs no steps. So a call has fewer than 65,536 lookups.
+/// Bytes that the lookup of a setting or a file counts in addition to its name. A lookup costs no steps, so this is
+/// what limits a call to fewer than 65,536 of them.
 const LOOKUP_BYTES: usize = 4 << 10;
 
-/// No fewer bytes than an alarm or a call counts for the machine's data in addition to its texts and bytes.
+/// An upper bound on the bytes that an alarm or a call adds to the machine's data besides its own texts and bytes.
 const STORED_BYTES: usize = 256;
 
 /// The text and the parameters of a statement.
 type Statement = (String, Vec<Drawn<store::Value>>);
 
-/// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all its
-/// versions.
+/// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all
+/// its versions.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
     let mut linker = Imports::new(engine);
     let mut offer = |contract: Contract| {
@@ -55,11 +56,12 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     Ok(linker.finish())
 }
 
-/// Offers `events`, `alarms` and `calls`. Unlike the generated functions, these have the store, with the guest's stack and fuel.
+/// Offers `events`, `alarms` and `calls`. Unlike the generated functions, these have the store, with the guest's stack
+/// and fuel.
 fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     use self::{alarms::Host as _, calls::Host as _, events::Host as _};
     type Callback = Option<calls::Callback>;
-    let kept = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
+    let callback_bytes = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
 
     let mut instance = linker.interface(&Contract::V0_2.name("events"))?;
     instance.procedure("emit", |store, (topic, payload)| output(store, None, |state| state.emit(topic, payload)))?;
@@ -75,14 +77,14 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
 
     let mut instance = linker.interface(&Contract::V0_2.name("calls"))?;
     instance.procedure("http", move |store, (request, callback): (drawn::HttpRequest, Callback)| {
-        let (request, _taken) = request.into_parts();
+        let (request, _reservation) = request.into_parts();
         let bytes = request.url.len() + request.body.len() + request.headers.iter().map(bytes).sum::<usize>();
-        output(store, Some(bytes + kept(&callback)), |state| state.http(request, callback))
+        output(store, Some(bytes + callback_bytes(&callback)), |state| state.http(request, callback))
     })?;
     instance.procedure(
         "write",
         move |store, (machine, method, request, callback): (String, String, Vec<u8>, Callback)| {
-            let bytes = machine.len() + method.len() + request.len() + kept(&callback);
+            let bytes = machine.len() + method.len() + request.len() + callback_bytes(&callback);
             output(store, Some(bytes), |state| state.write(machine, method, request, callback))
         },
     )
@@ -102,7 +104,8 @@ fn offer_files(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     })
 }
 
-/// There are no files in `describe`, or after the end of a call.
+/// Looks up a stored file for this use. Returns `None` if there is no such file, during a grace, and in `describe`,
+/// which has no database.
 fn use_file(store: &mut Calling<'_>, id: &str, how: FileUse) -> wasmtime::Result<Option<StoredFile>> {
     store.data_mut().take_over(LOOKUP_BYTES + id.len())?;
     if grace::refusal(store)?.is_some() {
@@ -123,16 +126,16 @@ fn described(StoredFile { id, name, content_type, size, sha256, uploader, .. }: 
 fn run<T, U>(
     mut store: Calling<'_>,
     (sql, params): Statement,
-    way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
+    execute: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
 ) -> wasmtime::Result<Result<U, store::Error>> {
-    let (params, _taken) = drawn::items(params);
+    let (params, _reservation) = drawn::items(params);
     store.data_mut().take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
     if let Some(why) = grace::refusal(&mut store)? {
         return Ok(Err(store::Error::Denied(why)));
     }
     let answer = match store.data_mut().call.database.as_deref_mut() {
-        Some(database) => way(database, &sql, &values(params)),
+        Some(database) => execute(database, &sql, &values(params)),
         None => Err(no_store()),
     };
     Ok(match answer {
@@ -148,11 +151,11 @@ fn run<T, U>(
     })
 }
 
-/// Adds an output of the guest with the given function of [`outputs`](crate::outputs). `stored` is the size of what it adds to
-/// the machine's data, if anything.
+/// Adds an output of the guest with the given function of [`outputs`](crate::outputs). `stored_bytes` is the size of
+/// what it adds to the machine's data, if anything.
 fn output(
     mut store: Calling<'_>,
-    stored: Option<usize>,
+    stored_bytes: Option<usize>,
     add: impl FnOnce(&mut GuestState) -> wasmtime::Result<()>,
 ) -> wasmtime::Result<()> {
     if grace::refusal(&mut store)?.is_some() {
@@ -161,7 +164,7 @@ fn output(
     let state = store.data_mut();
     match add(state) {
         Ok(()) => {
-            state.call.bytes_stored += stored.map_or(0, |bytes| bytes + STORED_BYTES);
+            state.call.bytes_stored += stored_bytes.map_or(0, |bytes| bytes + STORED_BYTES);
             watch_room(store);
             Ok(())
         }
@@ -171,7 +174,8 @@ fn output(
     }
 }
 
-/// Notes where the guest is when its alarms and calls first seem not to fit into the limit of the data.
+/// Records the guest's stack at the first moment when its alarms and calls seem not to fit into the limit on the
+/// machine's data. If the call is later rejected for that limit, the log can then show where it happened.
 fn watch_room(mut store: Calling<'_>) {
     let Call { bytes_stored, database, lines, .. } = &store.data().call;
     let fits = |database: &Database| usize::try_from(database.effects().room()).is_ok_and(|room| *bytes_stored <= room);
@@ -181,7 +185,7 @@ fn watch_room(mut store: Calling<'_>) {
     }
 }
 
-/// Ends a call that uses the store while a module is described or instantiated.
+/// The error for a guest that uses the store while its module is described or instantiated.
 fn no_store() -> SqlEnd {
     SqlEnd::Guest(StoreError::Denied("the store is available in apply, query and init only".to_owned()))
 }
@@ -244,7 +248,10 @@ impl settings::Host for GuestState {
     fn get(&mut self, name: String) -> wasmtime::Result<Option<String>> {
         self.take_over(LOOKUP_BYTES + name.len())?;
         let can_exist = self.call.grace.is_none() && telegraft_ports::settings::check_name(&name).is_ok();
-        let Some(database) = self.call.database.as_deref_mut().filter(|_| can_exist) else { return Ok(None) };
+        if !can_exist {
+            return Ok(None);
+        }
+        let Some(database) = self.call.database.as_deref_mut() else { return Ok(None) };
         let value = database.setting(&name).map_err(|fault| self.end(fault.into()))?;
         self.take_over(value.as_ref().map_or(0, String::len)).map(|()| value)
     }
@@ -256,7 +263,8 @@ impl log::Host for GuestState {
         if self.call.lines.keep_place(level, &message) {
             return Ok(());
         }
-        // A short read may be abandoned and run again, and its lines must appear once.
+        // A short read may be abandoned and run again, which would log its lines twice. So a short read that logs is
+        // canceled here, before it has written a line.
         if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
             return Err(self.end(Cause::QueryCanceled.into()));
         }

@@ -34,7 +34,7 @@ const HOSTS_OWN: [&str; 2] = ["telegraft.", "grpc."];
 /// Maximum bytes of an engine's error text; the rest is cut off.
 const DETAIL_BYTES_MAX: usize = 1 << 10;
 
-/// The error behind a refusal. If it occurred in the process that compiles, only its text is here.
+/// The error behind a refusal. If it occurred in the compiler process, only its text is here.
 type Source = Arc<dyn Error + Send + Sync>;
 
 /// Converts an error into the source of a refusal.
@@ -128,7 +128,8 @@ pub struct Method {
     pub input: String,
     /// Full name of the reply message.
     pub output: String,
-    /// Whether the module's `query` answers the method: it has `idempotency_level = NO_SIDE_EFFECTS`, or is a subscription.
+    /// Whether the module's `query` answers the method: it has `idempotency_level = NO_SIDE_EFFECTS`, or is a
+    /// subscription.
     pub query: bool,
     /// Set if the method streams its replies, which makes it a subscription.
     pub stream: Option<StreamFields>,
@@ -146,7 +147,7 @@ pub struct StreamFields {
 impl StreamFields {
     /// The fields of a method; `None` if it is unary. The error says what is wrong with a method that streams.
     fn of(method: &MethodDescriptor) -> Result<Option<Self>, String> {
-        let number = |message: MessageDescriptor, name: &str| {
+        let field_number = |message: MessageDescriptor, name: &str| {
             let field =
                 message.get_field_by_name(name).filter(|field| field.kind() == Kind::String && !field.is_list());
             let missing = || format!("is a subscription, so {} needs a field `string {name}`", message.full_name());
@@ -156,8 +157,8 @@ impl StreamFields {
             (true, _) => Err("streams its requests; only replies can be streamed".to_owned()),
             (false, false) => Ok(None),
             (false, true) => Ok(Some(Self {
-                after: number(method.input(), "after")?,
-                position: number(method.output(), "position")?,
+                after: field_number(method.input(), "after")?,
+                position: field_number(method.output(), "position")?,
             })),
         }
     }
@@ -212,18 +213,22 @@ pub(crate) struct Interfaces {
     pub exports: Vec<String>,
 }
 
-/// Returns the names of the imports and exports of the module with this digest. Refuses those that are not part of the world.
+/// Returns the names of the imports and exports of the module with this digest. Refuses those that are not part of the
+/// world.
 pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Digest) -> Result<Interfaces, BadModule> {
     let ty = component.component_type();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
-    let added = part_prefix(digest);
+    let added_exports_prefix = part_prefix(digest);
     let exports = ty.exports(engine).map(|(name, _)| name.to_owned());
-    let exports: Vec<String> = exports.filter(|name| !name.starts_with(&added)).collect();
-    // Of several versions the oldest counts, as on hosts that do not know the newer ones.
+    let exports: Vec<String> = exports.filter(|name| !name.starts_with(&added_exports_prefix)).collect();
+    // If a module exports several versions, the oldest one counts, so that hosts which do not know the newer ones
+    // agree.
     let contract = Contract::ALL.into_iter().find(|contract| {
         let machine = ty.get_export(engine, &contract.name("machine")).map(|export| export.ty);
         matches!(machine, Some(ComponentItem::ComponentInstance(_)))
     });
+    // Without a known version, the imports are checked against all versions. A foreign import is the more helpful
+    // refusal.
     let offered = contract.map_or_else(|| Contract::ALL.map(Contract::offered).concat(), Contract::offered);
     if let Some(name) = imports.iter().find(|name| !offered.contains(name)) {
         return Err(BadModule::ForeignImport { name: name.clone(), hint: hint(name) });
@@ -235,6 +240,7 @@ pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Diges
     Ok(Interfaces { contract, imports, exports })
 }
 
+/// Advice for a well-known import that hosts do not offer. It begins with "; ", and is empty if there is none.
 fn hint(import: &str) -> &'static str {
     if import.starts_with("wasi:clocks") {
         "; the time comes with the context of each call"
@@ -276,7 +282,7 @@ pub struct Service {
     pub pool: DescriptorPool,
     /// The methods, in the order of the descriptors.
     pub methods: Vec<Method>,
-    /// The place of each method in `methods`, by name.
+    /// The position of each method in `methods`, by name.
     places: HashMap<String, usize>,
     /// The read that each write names as its check.
     checks: HashMap<String, String>,
@@ -339,9 +345,9 @@ pub fn decode_descriptors(bytes: &[u8]) -> Result<DescriptorPool, BadModule> {
     DescriptorPool::decode(bytes).map_err(|e| incomplete(source(e)))
 }
 
-/// Refuses files with which `prost-reflect` (0.16) would panic, overflow the stack, or not end. It panics if it does not
-/// know a file's syntax. It follows public imports recursively, each as often as there are ways to it, and a cycle
-/// without end.
+/// Refuses files with which `prost-reflect` (0.16) would panic, overflow the stack, or never end. That crate panics at
+/// a syntax that it does not know. It also follows public imports recursively: it visits a file once for each path that
+/// leads to it, and follows a cycle forever.
 fn check_files(files: &[FileDescriptorProto]) -> Result<(), BadModule> {
     if let Some(file) = files.iter().find(|file| !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3"))) {
         return Err(bad_description(short(&format!(
@@ -356,13 +362,13 @@ fn check_files(files: &[FileDescriptorProto]) -> Result<(), BadModule> {
     }
     let by_name: HashMap<&str, &FileDescriptorProto> = files.iter().map(|file| (file.name(), file)).collect();
     for file in files {
-        let mut count = 0;
-        let mut next = vec![file];
-        while let Some(file) = next.pop() {
+        let mut visited_count = 0;
+        let mut pending = vec![file];
+        while let Some(file) = pending.pop() {
             let names = file.public_dependency.iter().filter_map(|at| file.dependency.get(usize::try_from(*at).ok()?));
-            next.extend(names.filter_map(|name| by_name.get(name.as_str())));
-            count += 1;
-            if count + next.len() > PUBLIC_IMPORTS_MAX {
+            pending.extend(names.filter_map(|name| by_name.get(name.as_str())));
+            visited_count += 1;
+            if visited_count + pending.len() > PUBLIC_IMPORTS_MAX {
                 return Err(bad_description(short(&format!(
                     "its file {:?} has public imports in a cycle, or more than {PUBLIC_IMPORTS_MAX}",
                     file.name()
@@ -411,9 +417,12 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
     let checks = crate::checks::named(bytes, &pool)
         .map_err(|e| BadModule::BadDescription("the options of a method cannot be read".to_owned(), Some(source(e))))?;
     let service = Service { bytes: bytes.to_vec(), pool, methods, places, checks };
-    let is_read = |name| service.method(name).is_some_and(|method: &Method| method.query && method.stream.is_none());
+    let is_unary_read =
+        |name| service.method(name).is_some_and(|method: &Method| method.query && method.stream.is_none());
     for Method { name, query, .. } in &service.methods {
-        if let Some(check) = service.checks.get(name).filter(|check| *query || !is_read(check)) {
+        if let Some(check) = service.checks.get(name)
+            && (*query || !is_unary_read(check))
+        {
             let why =
                 format!("its method {name} has the check {check}: only a write can have one, and it must name a read");
             return Err(bad_description(short(&why)));

@@ -64,12 +64,15 @@ fn told(caller: &Caller) -> types::Caller {
 pub struct Guest {
     store: Store<GuestState>,
     exports: Exports,
+    /// Whether a call has ended with an error, which may have left the guest's memory in any state.
     dead: bool,
+    /// Whether a memory or a table could not grow in the last call.
     refused_growth: bool,
     /// Set if the instance can be restored.
     origin: Option<Origin>,
     restored: bool,
-    /// Set if the instance may be kept between calls. Dropped after the store.
+    /// Set if the instance may be kept between calls: its slot, and its part of the host's memory budget. This field is
+    /// last, so that both are returned only after the store has freed the instance.
     kept: Option<(Share, Held)>,
 }
 
@@ -79,7 +82,8 @@ type Answer = Result<Vec<u8>, types::Failure>;
 /// What `init` and `downgrade` return.
 type Migrated = Result<(), types::Failure>;
 
-/// The exports of an instance. Many instances get one call, so only the type of that function is checked again.
+/// The exports of an instance. Their types were checked once for the module, in [`Exports::describe`]. Many instances
+/// get only one call, so an instance checks again only the function that is called.
 struct Exports {
     instance: Instance,
     functions: Arc<Functions>,
@@ -141,7 +145,8 @@ impl Exports {
             }
         };
         let typed: TypedFunc<(C, &str, &[u8]), (Answer,)> = match *checked {
-            // SAFETY: the other arm has checked this function against the same types. `C` follows from the module's contract.
+            // SAFETY: the other arm has checked this function against the same types. `C` follows from the module's
+            // contract.
             #[allow(unsafe_code, reason = "a checked function cannot be kept, because its parameters are borrowed")]
             Some((index, func)) if index == *function => unsafe { TypedFunc::new_unchecked(func) },
             _ => instance.get_typed_func(&mut *store, function)?,
@@ -234,15 +239,19 @@ impl Guest {
         }
     }
 
-    /// Takes one of `slots`, unless the instance has one, or at most `spared` are free. Returns whether it has one now, and
-    /// the host's budget has room for it.
-    pub(crate) fn take_slot(&mut self, slots: &Room, spared: usize) -> bool {
-        let new = || Some((slots.take(1, spared)?, HOST.part(Holder::Instances)));
+    /// Reserves what the instance needs to be kept between calls: one of `slots`, and its memory in the host's budget.
+    /// A new slot is taken only if `reserve` slots stay free. Returns whether the instance has both now; if not, it
+    /// keeps neither.
+    pub(crate) fn take_slot(&mut self, slots: &Room, reserve: usize) -> bool {
+        let take_new_slot = || Some((slots.take(1, reserve)?, HOST.part(Holder::Instances)));
         let bytes = self.memory_bytes() as u64;
-        self.kept =
-            self.kept.take().or_else(new).and_then(|(slot, mut held)| held.try_set(bytes).then_some((slot, held)));
+        if let Some((slot, mut held)) = self.kept.take().or_else(take_new_slot)
+            && held.try_set(bytes)
+        {
+            self.kept = Some((slot, held));
+        }
         if self.kept.is_some() {
-            // It is never restored, and must not keep the module's image alive.
+            // A kept instance is never restored, so it must not keep the module's image alive.
             self.origin = None;
         }
         self.kept.is_some()
@@ -253,8 +262,8 @@ impl Guest {
         self.dead
     }
 
-    /// Whether the last call used more than half of its fuel, or memory or a table could not grow in it. The end of such a call
-    /// may depend on the instance's history.
+    /// Whether the last call used more than half of its fuel, or memory or a table could not grow in it. The end of
+    /// such a call may depend on the instance's history.
     pub fn is_worn(&self) -> bool {
         self.refused_growth || self.fuel_used() > self.store.data().limits.fuel / 2
     }
@@ -278,8 +287,9 @@ impl Guest {
         ctx: Context,
         ask: &Ask<'_>,
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
-        let begun = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
+        let started_at = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
         let reply_bytes_max = self.store.data().limits.reply_bytes;
+        // The guest's memory counts in the host's budget for as long as the call runs.
         let _running = HOST.run(if matches!(ask, Ask::Query { .. }) { Task::Read } else { Task::Entry });
         if !memory::grow(self.memory_bytes() as u64) {
             return (Some(database), Err(MachineFault::oversized().into()));
@@ -302,18 +312,18 @@ impl Guest {
             }
             Err(_) => {}
         }
-        if let Some(begun) = begun {
+        if let Some(started_at) = started_at {
             let method = match *ask {
                 Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
                 Ask::Init { .. } => "init",
                 Ask::Downgrade { .. } => "downgrade",
             };
-            watch::end(begun, &self.store.data().module, method, self.fuel_used());
+            watch::end(started_at, &self.store.data().module, method, self.fuel_used());
         }
         (call.database, answer)
     }
 
-    /// Runs a call, and returns its data.
+    /// Runs a call with fresh fuel, and decides how it has ended. Also returns the call's data, which has the database.
     fn call<R>(
         &mut self,
         database: Option<Box<Database>>,
@@ -330,6 +340,7 @@ impl Guest {
         let mut call = mem::take(&mut self.store.data_mut().call);
         self.refused_growth = call.refused_growth;
         if let Some(grace) = &call.grace {
+            // What the guest has done in its grace must not count, so these go back to their values at the call's end.
             self.refused_growth = grace.refused_growth;
             if let Some(Err(error)) = grace.fuel_left.map(|fuel| self.store.set_fuel(fuel)) {
                 call.ended = Some(engine_fault(error).into());
@@ -337,6 +348,7 @@ impl Guest {
         } else if let Err(error) = &result {
             call.lines.place.stack = error.downcast_ref::<WasmBacktrace>().and_then(Stack::of);
         }
+        // If the host has ended the call, that reason counts, whatever the guest has returned afterward.
         let result = match (result, call.ended.take()) {
             (Ok(value), None) => Ok(value),
             (_, Some(ended)) => Err(ended),
@@ -360,29 +372,34 @@ impl Guest {
     }
 
     /// Copies the memories of an instance that has had no call; see [`Image::of`].
-    pub(crate) fn image(&mut self, room: &Room, spared: usize) -> Option<Image> {
-        Image::of(&mut self.store, self.exports.instance, &self.exports.functions.parts, room, spared)
+    pub(crate) fn image(&mut self, room: &Room, reserve_bytes: usize) -> Option<Image> {
+        Image::of(&mut self.store, self.exports.instance, &self.exports.functions.parts, room, reserve_bytes)
     }
 
-    /// Makes an instance restorable that has had no call. `image` is that of its module, which has this digest.
+    /// Makes an instance restorable, which must have had no call yet. `image` and `digest` are those of its module.
     pub(crate) fn save(&mut self, digest: Digest, image: Arc<Image>, pages: &Pages) {
         let Exports { instance, functions, .. } = &self.exports;
-        self.origin = Origin::of(&mut self.store, *instance, (digest, &functions.parts), image, pages);
+        self.origin = Origin::of(&mut self.store, *instance, digest, &functions.parts, image, pages);
     }
 
-    /// Makes the instance fresh again. Returns its module's digest and how many bytes of memory are its own. With `None` it must be
-    /// dropped.
+    /// Makes the instance fresh again. Returns its module's digest, and the bytes of its memory that it does not share
+    /// with other instances. Returns `None` if it cannot be restored, and must be dropped.
     pub(crate) fn restore(&mut self, pages: &Pages) -> Option<(Digest, usize)> {
-        let origin = self.origin.as_mut().filter(|_| !self.dead)?;
+        if self.dead {
+            return None;
+        }
+        let origin = self.origin.as_mut()?;
         let own_bytes = origin.restore(&mut self.store, pages)?;
-        (self.restored, self.refused_growth) = (true, false);
+        self.restored = true;
+        self.refused_growth = false;
         Some((origin.digest, own_bytes))
     }
 
     /// Gives a restored instance the limits and the label of its next call.
     pub(crate) fn assign(&mut self, limits: InstanceLimits, module: Arc<str>) {
         let state = self.store.data_mut();
-        (state.limits, state.module) = (limits, module);
+        state.limits = limits;
+        state.module = module;
     }
 }
 
@@ -398,15 +415,15 @@ pub fn describe(
 ) -> Result<Result<(Description, Arc<Service>), BadModule>, MachineFault> {
     let with_service =
         |description: Description| prepared.service(&description.service).map(|service| (description, service));
-    if let Some(known) = prepared.description(limits) {
-        return Ok(with_service(known));
+    if let Some(cached) = prepared.description(limits) {
+        return Ok(with_service(cached));
     }
     let described = Guest::instantiate(prepared, limits, label("module", "(describe)"), Some(INSPECTION_FUEL))
         .and_then(|mut guest| guest.describe());
     Ok(match described {
         Ok(description) => {
-            check_description(&description).and_then(|()| with_service(description)).inspect(|(known, _)| {
-                prepared.set_description(limits, known.clone());
+            check_description(&description).and_then(|()| with_service(description)).inspect(|(cached, _)| {
+                prepared.set_description(limits, cached.clone());
             })
         }
         Err(ended) => {

@@ -15,20 +15,20 @@
 //! ```
 //!
 //! This crate uses `telegraft-sqlite` for the SQL that a guest calls, and knows nothing about logs, entries or
-//! activations. Start reading at `engine`, which makes Wasm deterministic, then `instance`. Each module uses only modules
-//! above it:
+//! activations. Start reading at `engine`, which makes Wasm deterministic, then `instance`. Each module uses only
+//! modules above it:
 //!
 //! | module | what it is |
 //! |---|---|
 //! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
-//! | `slots`, `limits` | the number of instances for reads, and the room for kept ones; the limits of an instance |
+//! | `slots`, `limits` | the number of instances for reads, and the capacity for kept ones; the limits of an instance |
 //! | `stack` | the stack of a failed call, with the author's files and lines |
-//! | `spent` | the fuel and the time of the newest calls, for the host's monitoring |
+//! | `costs` | the fuel and the time of the newest calls, for the host's monitoring |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `checks` | the reads that writes name as their checks |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
-//! | `drawn` | the memory of the lists that a guest passes to an import |
+//! | `budgeted` | the memory of the lists that a guest passes to an import |
 //! | `allocator` | the stack limit of a guest's allocator, within an import |
 //! | `outgoing` | which calls of HTTP servers and other machines a module may make |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |

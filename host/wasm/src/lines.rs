@@ -1,8 +1,9 @@
-//! The log lines of a call: those that the guest writes, and the one in which the host says where a failed call was. All go to
-//! the host's log and to the [watcher](mod@crate::watch). Nothing here affects a result.
+//! The log lines of a call: those that the guest writes, and the one in which the host says where a failed call was.
+//! All go to the host's log and to the [watcher](mod@crate::watch). Nothing here affects a result.
 //!
-//! A guest cannot log once its fuel or its stack is gone, or after it has returned. So it says beforehand where it is, in lines
-//! of level `debug`. The newest ones are logged only if the call ends by a limit or a trap.
+//! A guest cannot log once its fuel or its stack is gone, or after it has returned. So it says beforehand where it is,
+//! in special lines of level `debug`. The host keeps the newest ones, and logs them only if the call ends by a limit or
+//! a trap.
 //!
 //! | beginning | the rest |
 //! |---|---|
@@ -35,8 +36,8 @@ const POSITION: &str = "telegraft:at\n";
 const HANDLER: &str = "telegraft:handler\n";
 const SCRIPT: &str = "telegraft:script\n";
 
-/// Maximum number of failed calls in a second whose stacks are written to the host's log, of all machines together. A module may
-/// fail in every call. The watcher gets all of them, because it keeps only the newest lines.
+/// Maximum number of failed calls in a second whose stacks are written to the host's log, of all machines together. A
+/// module may fail in every call. The watcher gets all of them, because it keeps only the newest lines.
 const STACKS_PER_SECOND_MAX: u32 = 10;
 
 /// The beginning of the current second, and the number of stacks in it.
@@ -58,7 +59,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Logs the best that is known.
+    /// Logs why the call has failed, with the most helpful location that is known. Logs nothing if none is known.
     fn log(self, module: &Arc<str>, cause: &Cause) {
         let is_reply = matches!(cause, Cause::LimitReached { limit: Limit::ReplyBytes, .. });
         let text = match (self.stack, self.position, self.handler) {
@@ -76,30 +77,43 @@ impl Place {
 /// What one call has logged, and what is logged if it fails.
 #[derive(Default)]
 pub(crate) struct Lines {
+    /// Number of lines that the guest has written, including those over the maximum.
     count: u32,
     /// Where the guest is, and after the end of the call where it was then.
     pub place: Place,
     /// Whether the guest has sent a [`SCRIPT`].
     pub is_script: bool,
-    /// Where the guest was when its alarms and calls seemed not to fit into the limit of the data any more. The machine decides
-    /// that after the call.
+    /// Where the guest was when its alarms and calls seemed not to fit into the limit of the data any more. The machine
+    /// decides that after the call.
     overflow: Option<Box<Place>>,
     /// The newest error among the lines over the maximum, which is probably the exception that ends the call.
     held_error: Option<String>,
-    /// Whether there was an error since [`Lines::expect_error`].
+    /// `None` until the guest is told why its call ends ([`Lines::expect_error`]). From then on, whether it has logged
+    /// an error.
     has_answered: Option<bool>,
 }
 
 impl Lines {
-    /// Keeps a line if it says where the guest is. Returns whether it does.
+    /// Records the guest's location if this line reports it. Returns whether it is such a line, which is then not
+    /// logged.
     pub(crate) fn keep_place(&mut self, level: Level, message: &str) -> bool {
-        let found = [POSITION, HANDLER, SCRIPT].into_iter().find_map(|kind| Some((kind, message.strip_prefix(kind)?)));
-        let Some((kind, text)) = found.filter(|_| level == Level::Debug) else { return false };
-        let text = Some(cut(text, LINE_BYTES_MAX).trim_end()).filter(|text| !text.is_empty()).map(str::to_owned);
-        match kind {
-            _ if self.has_answered.is_some() => {}
-            POSITION => self.place.position = text.or(self.place.position.take()),
-            _ => (self.place.handler, self.place.position, self.is_script) = (text, None, kind == SCRIPT),
+        if level != Level::Debug {
+            return false;
+        }
+        let split = |prefix| Some((prefix, message.strip_prefix(prefix)?));
+        let Some((prefix, text)) = [POSITION, HANDLER, SCRIPT].into_iter().find_map(split) else { return false };
+        // After the call's end, the location stays where the guest was at that end.
+        if self.has_answered.is_some() {
+            return true;
+        }
+        let text = cut(text, LINE_BYTES_MAX).trim_end();
+        let text = if text.is_empty() { None } else { Some(text.to_owned()) };
+        if prefix != POSITION {
+            self.place.handler = text;
+            self.place.position = None;
+            self.is_script = prefix == SCRIPT;
+        } else if text.is_some() {
+            self.place.position = text;
         }
         true
     }
@@ -115,7 +129,8 @@ impl Lines {
         self.overflow = Some(Box::new(Place { stack, position: position.clone(), handler: handler.clone() }));
     }
 
-    /// Ends a call that has succeeded. If it `has_stored` alarms or calls, the machine may still reject these.
+    /// Ends a call that has succeeded. If it `has_stored` alarms or calls, the machine may still reject its entry for
+    /// them, so the guest's location is kept for [`log_overflow`].
     pub(crate) fn succeed(self, index: u64, module: &Arc<str>, has_stored: bool) {
         let place = self.overflow.map_or(Place { position: None, ..self.place }, |place| *place);
         OVERFLOW.set(has_stored.then(|| (index, Arc::clone(module), place)));
@@ -124,8 +139,8 @@ impl Lines {
     /// Logs a line of the guest, unless the call has logged too many.
     pub(crate) fn write(&mut self, module: &Arc<str>, level: Level, message: &str) {
         self.count = self.count.saturating_add(1);
-        if level == Level::Error {
-            self.has_answered = self.has_answered.map(|_| true);
+        if level == Level::Error && self.has_answered.is_some() {
+            self.has_answered = Some(true);
         }
         if self.count <= LINES_PER_CALL_MAX {
             log(module, level, message, true);
@@ -134,7 +149,8 @@ impl Lines {
         }
     }
 
-    /// Notes that the guest is told why its call ends. An error that it logs from now on says better than a position where it was.
+    /// Notes that the guest is told why its call ends. If it logs an error from now on, that error shows its location
+    /// better than the host could, and the host logs none.
     pub(crate) fn expect_error(&mut self) {
         self.has_answered = Some(false);
     }
@@ -151,15 +167,17 @@ impl Lines {
     }
 }
 
-/// Logs where the newest call on this thread, which has succeeded, made the alarm or the call for which its entry is rejected.
-/// That is only the handler, unless they exceed the limit of the data.
+/// Logs the location of the newest call on this thread, which has succeeded, but whose entry is rejected for an alarm
+/// or an outgoing call. If these have exceeded the limit on the machine's data, the location is where that happened.
+/// Otherwise it is the handler.
 pub fn log_overflow(cause: &Cause) {
     if let Some((index, module, place)) = OVERFLOW.take() {
         watch::after_call(index, || place.log(&module, cause));
     }
 }
 
-/// Compiled languages keep a stack of their own at the bottom of the memory, whose end the engine does not know as such.
+/// A hint to append to a cause; empty if there is none. A compiled language keeps its own stack at the bottom of the
+/// guest's memory, and the engine reports an overflow of that stack as an access out of bounds.
 fn likely_reason(cause: &Cause) -> &'static str {
     match cause {
         Cause::Trapped { trap: Trap::MemoryOutOfBounds, .. } => " (in safe Rust: its stack is exhausted)",
@@ -167,6 +185,7 @@ fn likely_reason(cause: &Cause) -> &'static str {
     }
 }
 
+/// Counts a stack toward [`STACKS_PER_SECOND_MAX`]. Returns whether it may be written to the host's log.
 fn has_room_for_stack() -> bool {
     let mut stacks = STACKS.lock();
     stacks.take_if(|(since, _)| since.elapsed() >= Duration::from_secs(1));
@@ -175,8 +194,8 @@ fn has_room_for_stack() -> bool {
     *count <= STACKS_PER_SECOND_MAX
 }
 
-/// Passes a line to the watcher, and with `to_host_log` to the host's log. There it takes one line, so that it cannot look like a
-/// line of the host.
+/// Passes a line to the watcher, and with `to_host_log` to the host's log. There it takes one line, so that it cannot
+/// look like a line of the host.
 fn log(module: &Arc<str>, level: Level, message: &str, to_host_log: bool) {
     let text = printable(message);
     if to_host_log {

@@ -1,5 +1,5 @@
-//! Checks a module's calls of HTTP servers and of other machines, and fills in their defaults. These checks decide results, so
-//! they use no other crate's parser.
+//! Checks a module's calls of HTTP servers and of other machines, and fills in their defaults. These checks decide
+//! results, so they use no other crate's parser.
 
 use telegraft_ports::{cause::BadOutgoing, cut};
 use telegraft_proto::v1::{OutgoingCall, OutgoingHeader, OutgoingRequest, OutgoingWrite, outgoing_call::Target};
@@ -29,7 +29,7 @@ const FIRST_PAUSE_MS: u32 = 1_000;
 const PAUSE_MAX_MS: u32 = 300_000;
 const GIVE_UP_AFTER_MS: u64 = 24 * 3_600_000;
 
-/// The headers that concern the connection, or the end of the request.
+/// The headers that only the host may set, because they control the connection or say where a request ends.
 const HOSTS_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
@@ -44,7 +44,8 @@ const HOSTS_HEADERS: [&str; 11] = [
     "upgrade",
 ];
 
-/// An HTTP call, without what its entry adds.
+/// Checks an HTTP call, and replaces each setting that is 0 by its default. The fields that come from the entry, such
+/// as the idempotency key, stay empty.
 pub fn request(request: HttpRequest, callback: Option<Callback>) -> Result<OutgoingCall, BadOutgoing> {
     let HttpRequest { method, url, headers, body, timeout_ms, retry } = request;
     let is_word = (1..=METHOD_BYTES_MAX).contains(&method.len())
@@ -60,31 +61,32 @@ pub fn request(request: HttpRequest, callback: Option<Callback>) -> Result<Outgo
     if timeout_ms > TIMEOUT_MS_MAX {
         return Err(BadOutgoing::Timeout { ms: timeout_ms, max: TIMEOUT_MS_MAX });
     }
-    let bytes =
-        |one: &Header| HEADER_BYTES + one.name.len() + one.value.len() + one.secret.as_ref().map_or(0, String::len);
-    check_size("list of headers", headers.iter().map(bytes).sum(), HEADERS_BYTES_MAX)?;
+    let header_bytes = |entry: &Header| {
+        HEADER_BYTES + entry.name.len() + entry.value.len() + entry.secret.as_ref().map_or(0, String::len)
+    };
+    check_size("list of headers", headers.iter().map(header_bytes).sum(), HEADERS_BYTES_MAX)?;
     let mut statuses: Vec<u32> =
         retry.statuses.into_iter().map(u32::from).filter(|status| (100..1_000).contains(status)).collect();
     statuses.sort_unstable();
     statuses.dedup();
-    let or = |asked: u32, default: u32| if asked == 0 { default } else { asked };
-    let first_pause_ms = or(retry.first_pause_ms, FIRST_PAUSE_MS);
+    let or_default = |requested: u32, default: u32| if requested == 0 { default } else { requested };
+    let first_pause_ms = or_default(retry.first_pause_ms, FIRST_PAUSE_MS);
     let request = OutgoingRequest {
         method,
         url,
         headers: headers.into_iter().map(header).collect::<Result<_, _>>()?,
         idempotency_key: String::new(),
-        timeout_ms: or(timeout_ms, TIMEOUT_MS),
+        timeout_ms: or_default(timeout_ms, TIMEOUT_MS),
         attempts: retry.attempts,
         first_pause_ms,
-        pause_max_ms: or(retry.pause_max_ms, PAUSE_MAX_MS.max(first_pause_ms)),
+        pause_max_ms: or_default(retry.pause_max_ms, PAUSE_MAX_MS.max(first_pause_ms)),
         give_up_after_ms: if retry.give_up_after_ms == 0 { GIVE_UP_AFTER_MS } else { retry.give_up_after_ms },
         statuses,
     };
     call(Target::Request(request), body, callback)
 }
 
-/// A call of another machine, without what its entry adds.
+/// Checks a call of another machine. The fields that come from the entry stay empty.
 pub fn write(
     machine: String,
     method: String,
@@ -146,7 +148,9 @@ fn header(Header { name, value, secret }: Header) -> Result<OutgoingHeader, BadO
 fn is_url(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")) else { return false };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).unwrap_or((authority, "80"));
+    // The colons of an IPv6 address such as `[::1]` do not begin a port.
+    let host_and_port = if authority.ends_with(']') { None } else { authority.rsplit_once(':') };
+    let (host, port) = host_and_port.unwrap_or((authority, "80"));
     url.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
         && !host.is_empty()
         && !host.contains('@')
@@ -154,7 +158,8 @@ fn is_url(url: &str) -> bool {
         && port.parse::<u16>().is_ok()
 }
 
-/// The beginning of a text that is not a URL, without what may be a user, a password or a query. `None` for a URL.
+/// The part of an invalid URL that is safe to log: its beginning, without what may be a user, a password or a query.
+/// Returns `None` for a valid URL.
 pub(crate) fn bad_beginning(url: &str) -> Option<&str> {
     let end = if url.contains('@') {
         ["http://", "https://"].into_iter().find(|scheme| url.starts_with(scheme)).map_or(0, str::len)

@@ -14,7 +14,8 @@ use crate::{
     state::GuestState,
 };
 
-/// The times from 2017 to 2286, in milliseconds since the Unix epoch.
+/// The times from 2017 to 2286, in milliseconds since the Unix epoch. An alarm's time in this range has probably the
+/// wrong unit.
 const MILLISECONDS: std::ops::Range<u64> = 1_500_000_000_000..10_000_000_000_000;
 
 impl GuestState {
@@ -24,7 +25,8 @@ impl GuestState {
         self.add(output).map_err(|bad| self.end(Cause::BadOutput(bad).into()))
     }
 
-    /// The same for a call of a server or a machine.
+    /// Adds a call of a server or a machine to the entry's effects. Ends the guest's call if `checked` is an error, or
+    /// if it cannot be added.
     fn call_out(&mut self, checked: Result<OutgoingCall, BadOutgoing>) -> wasmtime::Result<()> {
         wasmtime::ensure!(self.call.grace.is_none(), "the call has ended");
         let added = checked
@@ -69,8 +71,10 @@ impl alarms::Host for GuestState {
 
 impl calls::Host for GuestState {
     fn http(&mut self, request: calls::HttpRequest, callback: Option<calls::Callback>) -> wasmtime::Result<()> {
-        // The rejection has no part of the URL.
-        if let Some(beginning) = outgoing::bad_beginning(&request.url).filter(|_| self.call.grace.is_none()) {
+        // The rejection contains no part of the URL, so the log shows the author its beginning.
+        if self.call.grace.is_none()
+            && let Some(beginning) = outgoing::bad_beginning(&request.url)
+        {
             self.call.lines.write(
                 &self.module,
                 Level::Error,

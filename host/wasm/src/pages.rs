@@ -1,9 +1,9 @@
 //! Tells which pages of a guest's memory may have been written, so that a restore can skip all others.
 //!
-//! Wasmtime maps a memory privately: the module's data from a file that never changes, and zeros around it. The first write to a
-//! page, by the guest or by the host, makes the kernel give this process a page of its own. So a page that is neither such a page
-//! nor swapped out has what the mapping began with. Linux reports this in `/proc/self/pagemap`, unless the process is not dumpable
-//! (<https://docs.kernel.org/admin-guide/mm/pagemap.html>).
+//! Wasmtime maps a memory privately: the module's data from a file that never changes, and zeros around it. The first
+//! write to a page, by the guest or by the host, makes the kernel give this process a page of its own. So a page that
+//! is neither such a page nor swapped out has what the mapping began with. Linux reports this in `/proc/self/pagemap`,
+//! unless the process is not dumpable (<https://docs.kernel.org/admin-guide/mm/pagemap.html>).
 
 use std::{fs::File, hint::black_box, os::unix::fs::FileExt as _};
 
@@ -28,15 +28,15 @@ impl Pages {
         // SAFETY: the call takes a number and returns one.
         #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]
         let size = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) });
-        let map = size.ok().and_then(|_| File::open("/proc/self/pagemap").ok());
+        let map = if size.is_ok() { File::open("/proc/self/pagemap").ok() } else { None };
         let pages = Pages { map, bytes: size.unwrap_or(4096) };
-        // A sandbox may offer the file and report nothing in it.
+        // A sandbox may offer the file and report nothing in it, so ask about a page that was certainly written.
         let written = black_box(Box::new(1_u8));
         let works = pages.ask((&raw const *written).addr(), 1).is_some_and(|own| own == [true]);
         if !works && cfg!(target_os = "linux") {
             tracing::info!("/proc/self/pagemap cannot be read: calls of modules with large memories are slower");
         }
-        Pages { map: pages.map.filter(|_| works), ..pages }
+        if works { pages } else { Pages { map: None, ..pages } }
     }
 
     /// Whether [`Pages::written`] works for a memory of this many bytes.
@@ -44,7 +44,8 @@ impl Pages {
         bytes <= SMALL_BYTES_MAX || self.map.is_some()
     }
 
-    /// For each page of a guest's memory, whether it may differ from what the mapping began with; `None` if that is unknown.
+    /// For each page of a guest's memory, whether it may differ from what the mapping began with; `None` if that is
+    /// unknown.
     pub(crate) fn written(&self, memory: &[u8]) -> Option<Vec<bool>> {
         let count = memory.len().div_ceil(self.bytes);
         if self.tells_of(memory) {
@@ -54,31 +55,33 @@ impl Pages {
         }
     }
 
-    /// Gives a page of a guest's memory back to the kernel, if the mapping began with `content`. Returns whether it has. Either
-    /// way the page has `content` afterward, as it must before.
+    /// Releases a page of a guest's memory to the kernel, if the mapping began with `content` there. Returns whether it
+    /// was released. The page must have `content` before the call, and has it afterward in either case.
     pub(crate) fn give_back(&self, page: &mut [u8], content: &[u8]) -> bool {
-        // Comparing maps the page again.
-        let given = self.discard(page) && page == content && self.discard(page);
-        if !given {
+        // The comparison maps the page again, so it is discarded a second time.
+        let is_released = self.discard(page) && page == content && self.discard(page);
+        if !is_released {
             page.copy_from_slice(content);
         }
-        given
+        is_released
     }
 
     /// Makes a page what the mapping began with. Returns whether that has worked.
     #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]
     fn discard(&self, page: &mut [u8]) -> bool {
-        // SAFETY: the slice is one whole page of a private mapping, which stays. Only its bytes change, and it is borrowed mutably.
+        // SAFETY: the slice is one whole page of a private mapping, which stays. Only its bytes change, and it is
+        // borrowed mutably.
         self.tells_of(page)
             && page.len() == self.bytes
             && unsafe { libc::madvise(page.as_mut_ptr().cast(), page.len(), libc::MADV_DONTNEED) } == 0
     }
 
+    /// Whether the kernel can be asked about this memory.
     fn tells_of(&self, memory: &[u8]) -> bool {
         self.map.is_some() && memory.as_ptr().addr().is_multiple_of(self.bytes)
     }
 
-    /// For `count` pages, beginning with that of an address, whether each is this process's own.
+    /// For `count` pages, beginning with that of `address`, whether this process has a private copy of each.
     fn ask(&self, address: usize, count: usize) -> Option<Vec<bool>> {
         let mut entries = vec![[0_u8; 8]; count];
         self.map.as_ref()?.read_exact_at(entries.as_flattened_mut(), (address / self.bytes * 8) as u64).ok()?;

@@ -84,7 +84,10 @@ impl Prepared {
 
     /// The module's description, if a call with these limits has returned it.
     pub(crate) fn description(&self, limits: InstanceLimits) -> Option<Description> {
-        self.known().description.as_ref().filter(|(with, _)| *with == limits).map(|(_, known)| known.clone())
+        match &self.known().description {
+            Some((described_with, description)) if *described_with == limits => Some(description.clone()),
+            _ => None,
+        }
     }
 
     /// Remembers the module's description.
@@ -98,8 +101,8 @@ impl Prepared {
     ///
     /// If they are incomplete, or describe services that a module cannot have.
     pub fn service(&self, bytes: &[u8]) -> Result<Arc<Service>, BadModule> {
-        if let Some(known) = self.known().service.clone().filter(|known| known.bytes == bytes) {
-            return Ok(known);
+        if let Some(cached) = self.known().service.clone().filter(|cached| cached.bytes == bytes) {
+            return Ok(cached);
         }
         let service = Arc::new(decode_service(bytes)?);
         self.known().service = Some(service.clone());

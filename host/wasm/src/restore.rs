@@ -14,8 +14,8 @@
 //!
 //! A component cannot export memories or globals. So a restorable module has further exports, its *parts*, which
 //! `compiler::extend` adds: one for each memory, and one for each other core instance with mutable globals. A part is a
-//! `func(save: bool)`. It saves or restores the globals of its core instance, and the host reaches its memory while it passes
-//! the parameter.
+//! `func(save: bool)`. It saves or restores the globals of its core instance, and the host reaches its memory while it
+//! passes the parameter.
 
 use std::{mem::MaybeUninit, sync::Arc};
 
@@ -40,16 +40,18 @@ type Store = wasmtime::Store<GuestState>;
 /// Fuel for a call of a part, which has no loop and needs far less.
 const PART_FUEL: u64 = 1 << 32;
 
-/// An instance is dropped when restores have compared this many times its memory in pages that only earlier calls have written. A
-/// written page stays the process's own, so one large call would otherwise slow all later ones.
+/// An instance is dropped once its restores have compared this many times its memory in pages that had not changed. A
+/// page that a call has written stays private, and is compared at every restore, so one large call would otherwise slow
+/// all later ones.
 const IN_VAIN_MAX: usize = 32;
 
-/// At this restore an instance gives back the pages that it need not own. Wasmtime clears the first pages of a memory by writing
-/// them, and comparing these is most of the work of restoring a small module. Giving back pays only if the instance lives long.
+/// The number of the restore at which an instance releases the private pages that it does not need. Wasmtime clears the
+/// first pages of a memory by writing them, and comparing those pages is most of the work of restoring a small module.
+/// Releasing them pays only if the instance lives long.
 const TRIM_AT: u64 = 4;
 
-/// What the names of a module's parts begin with. No module can have such an export itself, because it would have to contain
-/// its own digest.
+/// What the names of a module's parts begin with. No module can have such an export itself, because it would have to
+/// contain its own digest.
 pub(crate) fn part_prefix(digest: &Digest) -> String {
     format!("restore-h{digest}-p")
 }
@@ -62,16 +64,17 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Copies the memories of an instance that has had no call. `None` if they do not fit into `room`, less `spared` bytes.
+    /// Copies the memories of an instance that has had no call. Returns `None` if the copy would leave less than
+    /// `reserve_bytes` of `room` free, or if the host has no memory for it.
     pub(crate) fn of(
         store: &mut Store,
         instance: Instance,
         parts: &[ComponentExportIndex],
         room: &Room,
-        spared: usize,
+        reserve_bytes: usize,
     ) -> Option<Image> {
         let bytes = store.data().memory_bytes();
-        let share = (room.take(bytes, spared)?, HOST.cache(Holder::Instances, bytes as u64)?);
+        let share = (room.take(bytes, reserve_bytes)?, HOST.cache(Holder::Instances, bytes as u64)?);
         let copy = |part| {
             let func = instance.get_func(&mut *store, part)?;
             visit(store, func, true, |memory| {
@@ -90,9 +93,10 @@ pub(crate) struct Origin {
     /// The module's digest.
     pub digest: Digest,
     image: Arc<Image>,
-    /// Each part, with the pages of its memory whose image may differ from what the mapping began with. These are always
-    /// compared: the kernel may take back a page that a call has filled with zeros.
+    /// Each part, with the pages of its memory whose image may differ from what the mapping began with. These are
+    /// always compared: the kernel may take back a page that a call has filled with zeros.
     parts: Vec<(Func, Vec<bool>)>,
+    /// Bytes of all pages that restores have compared and found unchanged; see [`IN_VAIN_MAX`].
     in_vain_bytes: usize,
     restores: u64,
 }
@@ -102,7 +106,8 @@ impl Origin {
     pub(crate) fn of(
         store: &mut Store,
         instance: Instance,
-        (digest, parts): (Digest, &[ComponentExportIndex]),
+        digest: Digest,
+        parts: &[ComponentExportIndex],
         image: Arc<Image>,
         pages: &Pages,
     ) -> Option<Origin> {
@@ -119,32 +124,34 @@ impl Origin {
         })
     }
 
-    /// Restores an instance whose calls have all returned, and returns how many bytes of memory are its own. With `None` it must be
-    /// dropped.
+    /// Restores an instance whose calls have all returned. Returns the bytes of its private pages, or `None` if the
+    /// instance must be dropped: because its memory has grown, or because restoring it has become too slow.
     pub(crate) fn restore(&mut self, store: &mut Store, pages: &Pages) -> Option<usize> {
         let mut own_bytes = 0;
-        let in_vain_bytes = &mut self.in_vain_bytes;
+        let wasted_bytes = &mut self.in_vain_bytes;
         self.restores += 1;
-        let trims = self.restores == TRIM_AT;
-        for ((func, at_first), image) in self.parts.iter_mut().zip(&self.image.memories) {
+        let releases_pages = self.restores == TRIM_AT;
+        for ((func, always_compare), image) in self.parts.iter_mut().zip(&self.image.memories) {
             visit(store, *func, false, |memory| {
                 if memory.len() != image.len() {
                     return None;
                 }
                 let written = pages.written(memory)?;
-                let both = memory.chunks_mut(pages.bytes).zip(image.chunks(pages.bytes));
-                for ((page, original), (&now, at_first)) in both.zip(written.iter().zip(at_first.iter_mut())) {
-                    if !(now || *at_first) {
+                let page_pairs = memory.chunks_mut(pages.bytes).zip(image.chunks(pages.bytes));
+                for ((page, original), (&is_written, always_compare)) in
+                    page_pairs.zip(written.iter().zip(always_compare.iter_mut()))
+                {
+                    if !(is_written || *always_compare) {
                         continue;
                     }
                     own_bytes += page.len();
                     if page != original {
                         page.copy_from_slice(original);
-                    } else if !*at_first {
-                        *in_vain_bytes += page.len();
+                    } else if !*always_compare {
+                        *wasted_bytes += page.len();
                     }
-                    if trims {
-                        *at_first = !pages.give_back(page, original);
+                    if releases_pages {
+                        *always_compare = !pages.give_back(page, original);
                     }
                 }
                 Some(())
@@ -154,31 +161,33 @@ impl Origin {
     }
 }
 
-/// Calls a part, which saves or restores its globals, and `with` on its memory. The memory is empty if the part has none.
+/// Calls a part, which saves or restores its globals, and calls `use_memory` with the part's memory. The memory is
+/// empty if the part has none. Returns `None` if the call fails, or if `use_memory` returns `None`.
 fn visit<R: Send>(
     store: &mut Store,
     part: Func,
     save: bool,
-    mut with: impl FnMut(&mut [u8]) -> Option<R> + Send,
+    mut use_memory: impl FnMut(&mut [u8]) -> Option<R> + Send,
 ) -> Option<R> {
     let mut result = None;
-    let mut with = |memory: &mut [u8]| result = with(memory);
+    let mut store_result = |memory: &mut [u8]| result = use_memory(memory);
     store.set_fuel(PART_FUEL).ok()?;
     let typed = part.typed::<(Visit<'_>,), ()>(&*store).ok()?;
-    typed.call(store, (Visit { save, with: Mutex::new(&mut with) },)).ok()?;
+    typed.call(store, (Visit { save, with: Mutex::new(&mut store_result) },)).ok()?;
     result
 }
 
 type WithMemory<'a> = &'a mut (dyn FnMut(&mut [u8]) + Send);
 
-/// The parameter of a part: a `bool` for the guest. When Wasmtime lowers it, it lends the function's memory, as it does to a string.
+/// The parameter of a part: a `bool` for the guest. When Wasmtime lowers it, it lends the function's memory, as it does
+/// to a string.
 struct Visit<'a> {
     save: bool,
     with: Mutex<WithMemory<'a>>,
 }
 
-// SAFETY: the traits require that layout, check and lowering describe one type of the component model. All three are those of
-// `bool`. The memory is a slice that Wasmtime lends, with its bounds and its lifetime.
+// SAFETY: the traits require that layout, check and lowering describe one type of the component model. All three are
+// those of `bool`. The memory is a slice that Wasmtime lends, with its bounds and its lifetime.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to the memory of a component")]
 unsafe impl ComponentType for Visit<'_> {
     type Lower = <bool as ComponentType>::Lower;

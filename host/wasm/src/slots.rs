@@ -56,7 +56,7 @@ impl Drop for SlotGuard<'_> {
     }
 }
 
-/// What is free of a bounded amount: of places for kept instances, or of bytes.
+/// The free part of a bounded amount, such as slots for kept instances, or bytes. Taking from it never waits.
 pub(crate) struct Room(Arc<AtomicUsize>);
 
 /// A part of a [`Room`]. It is returned on drop.
@@ -71,10 +71,10 @@ impl Room {
         self.0.load(SeqCst)
     }
 
-    /// Takes an amount; `None` if less than `spared` would stay free.
-    pub(crate) fn take(&self, amount: usize, spared: usize) -> Option<Share> {
+    /// Takes an amount; `None` if less than `reserve` would stay free.
+    pub(crate) fn take(&self, amount: usize, reserve: usize) -> Option<Share> {
         self.0
-            .fetch_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|left| *left >= spared))
+            .fetch_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|remaining| *remaining >= reserve))
             .ok()
             .map(|_| Share(Arc::clone(&self.0), amount))
     }

@@ -1,5 +1,5 @@
-//! The restored instances of a host, which wait for their next call. A restored instance is a fresh one, so all machines with
-//! its module share it, for writes and for reads. Nothing here affects a result.
+//! The restored instances of a host, which wait for their next call. A restored instance is a fresh one, so all
+//! machines with its module share it, for writes and for reads. Nothing here affects a result.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
@@ -22,22 +22,22 @@ use crate::{
 /// Maximum bytes of all waiting instances and of their modules' images. Further calls get new instances.
 const BYTES_MAX: usize = 256 << 20;
 
-/// Bytes that an instance counts in addition to the pages that it has written. They cover its tables and Wasmtime's data, and
-/// bound the number of instances.
+/// Bytes that an instance counts in addition to the pages that it has written. They cover its tables and Wasmtime's
+/// data, and bound the number of instances.
 const INSTANCE_BYTES: usize = BYTES_MAX / SPARE_INSTANCES_MAX as usize;
 
-/// What they take of the host's budget.
+/// What an instance's tables and Wasmtime's data count in the host's memory budget, in bytes.
 const TABLES_BYTES: usize = 256 << 10;
 
-/// Bytes that images leave to instances, without which they are useless.
+/// Bytes of [`BYTES_MAX`] that images must leave free, because an image is useless without instances.
 const SPARED_BYTES: usize = BYTES_MAX / 4;
 
-/// The number of new instances at which a module gets an image. Copying one takes as long as several instantiations, so a module
-/// with rare calls is faster without.
+/// The number of new instances at which a module gets an image. Copying one takes as long as several instantiations, so
+/// a module with rare calls is faster without.
 const IMAGE_AT: u64 = 4;
 
-/// After this many new instances without a restore, only one in this many is made restorable, which takes time. The module's
-/// calls probably all grow its memory.
+/// After this many new instances without a restore, only one in this many is made restorable, which takes time. The
+/// module's calls probably all grow its memory.
 const TRIES: u64 = 16;
 
 /// The restored instances of all modules.
@@ -76,11 +76,12 @@ impl Spares {
         if prepared.functions.parts.is_empty() {
             return Guest::instantiate(prepared, limits, label, None);
         }
-        let (image, made) = {
+        let (image, new_instance_count) = {
             let mut modules = self.modules.lock();
             let module = modules.entry(prepared.digest).or_default();
             module.idle = false;
-            // With a lower limit the instantiation fails, and must do so here too.
+            // An instance with more memory than this call's limit could not be instantiated, so a restored one must not
+            // be used.
             let fits = |spare: &mut Spare| spare.guest.memory_bytes() as u64 <= limits.memory_bytes;
             if let Some(Spare { mut guest, .. }) = module.spares.pop_if(fits) {
                 guest.assign(limits, label);
@@ -91,14 +92,16 @@ impl Spares {
         };
         let mut guest = Guest::instantiate(prepared, limits, label, None)?;
         match image {
-            Some(image) if made < TRIES || made.is_multiple_of(TRIES) => {
+            Some(image) if new_instance_count < TRIES || new_instance_count.is_multiple_of(TRIES) => {
                 guest.save(prepared.digest, image, &self.pages)
             }
-            // This instance is not restored itself: reading has mapped all of its pages, which would slow each restore.
-            None if made % TRIES == IMAGE_AT && self.pages.covers(guest.memory_bytes()) => {
+            // The instance that provides the image is not made restorable: copying has mapped all of its pages, which
+            // would slow each restore.
+            None if new_instance_count % TRIES == IMAGE_AT && self.pages.covers(guest.memory_bytes()) => {
                 let image = guest.image(&self.room, SPARED_BYTES);
                 if let Some((module, image)) = self.modules.lock().get_mut(&prepared.digest).zip(image) {
-                    (module.image, module.made) = (Some(Arc::new(image)), 0);
+                    module.image = Some(Arc::new(image));
+                    module.made = 0;
                 }
             }
             _ => (),
@@ -128,7 +131,7 @@ impl Spares {
         for module in modules.values_mut() {
             idle_spares.extend(module.spares.extract_if(.., |spare| mem::replace(&mut spare.idle, true)));
         }
-        // Dropping them takes time, in which calls must not wait.
+        // Dropping instances takes time, so the lock is released first.
         drop(modules);
         drop((idle_modules, idle_spares));
     }

@@ -1,5 +1,5 @@
-//! What the calls of guests have cost during the newest watch on this thread. The list is used again by the next watch, so a
-//! call allocates nothing.
+//! What the calls of guests have cost during the newest watch on this thread. The list is used again by the next watch,
+//! so a call allocates nothing.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -21,8 +21,8 @@ thread_local! {
     static CALLS: RefCell<Vec<Spent>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Calls `read` with the calls of the newest [`watch`](crate::watch()) on this thread, in the order of their indexes. `read` must
-/// not run a guest.
+/// Calls `read` with the calls of the newest [`watch`](crate::watch()) on this thread, in the order of their indexes.
+/// `read` must not run a guest.
 pub fn with_spent<T>(read: impl FnOnce(&[Spent]) -> T) -> T {
     CALLS.with_borrow(|calls| read(calls))
 }

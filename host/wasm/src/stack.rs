@@ -1,7 +1,9 @@
-//! Turns the Wasm stack of a failed call into text, by the names of the module's functions. Nothing here affects a result.
+//! Turns the Wasm stack of a failed call into text, by the names of the module's functions. Nothing here affects a
+//! result.
 //!
-//! `telegraft module build` appends a line table to the name of each function that has code of the author. There it needs no
-//! place of its own in a compiled module, and it stays right whatever a host adds to the module. Such a name has these lines:
+//! `telegraft module build` appends a line table to the name of each function that has code of the author. There it
+//! needs no place of its own in a compiled module, and it stays right whatever a host adds to the module. Such a name
+//! has these lines:
 //!
 //! | line | content |
 //! |---|---|
@@ -19,7 +21,8 @@ use wasmtime::WasmBacktrace;
 /// Maximum number of frames that are shown, and of Wasm frames that are looked at.
 pub(crate) const FRAMES_MAX: usize = 64;
 
-/// Maximum bytes of a function's name. Wasmtime copies it for each frame, so a module with a longer one is compiled without names.
+/// Maximum bytes of a function's name. Wasmtime copies it for each frame, so a module with a longer one is compiled
+/// without names.
 pub(crate) const NAME_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum bytes of a frame's text.
@@ -59,8 +62,9 @@ impl Stack {
     }
 }
 
-/// An error of the engine for a fault of the host. The engine's text of a stack has the module's names as they are: megabytes,
-/// with line ends and control characters. A failure of the system keeps its type, which says that it is no defect.
+/// Removes the Wasm stack from an error of the engine, so that the error can be reported as a fault of the host. The
+/// engine prints the module's function names unchanged, and they may be megabytes long and contain control characters.
+/// An `io::Error` keeps its type, because that type tells the host that the fault is not a defect.
 pub(crate) fn without_stack(error: wasmtime::Error) -> wasmtime::Error {
     if !error.is::<WasmBacktrace>() {
         return error;
@@ -80,6 +84,7 @@ fn look_up(name: &str, offset: usize) -> Option<Vec<&str>> {
     while number >= 2 && frames.len() < FRAMES_MAX {
         let (outer, frame) = lines.get(number)?.split_once(' ')?;
         frames.push(frame);
+        // An outer frame must be in an earlier line, so that a wrong table cannot make a cycle.
         number = outer.parse().ok().filter(|outer| *outer < number)?;
     }
     Some(frames)

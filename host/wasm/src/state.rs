@@ -35,16 +35,17 @@ pub(crate) struct Call {
     pub refused_growth: bool,
     /// Bytes that the guest has passed to the host.
     pub bytes_taken: usize,
-    /// About the bytes that its alarms and calls add to the data, and no fewer.
+    /// An upper estimate of the bytes that its alarms and calls add to the machine's data.
     pub bytes_stored: usize,
 }
 
-/// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect: the
-/// outcome and the costs are those at the end.
+/// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect:
+/// the outcome and the costs are those at the end.
 pub(crate) struct Grace {
     /// The error of every statement.
     pub why: String,
-    /// The call's fuel at its end. At the end of memory it cannot be read, so it is `None` until the guest calls an import.
+    /// The fuel that the call had left at its end. The limiter of memory cannot read it, so after a grace for memory
+    /// has begun, this is `None` until the guest calls an import.
     pub fuel_left: Option<u64>,
     /// [`Call::refused_growth`] at the call's end.
     pub refused_growth: bool,
@@ -53,7 +54,8 @@ pub(crate) struct Grace {
 }
 
 impl Call {
-    /// Whether the log says where the call was when it failed for this cause. A short read that fails runs again as an ordinary one.
+    /// Whether the host logs the guest's location if the call fails for this cause. It does not for a canceled read,
+    /// for a call without a database, or for a short read, which runs again as an ordinary read if it fails.
     pub(crate) fn is_diagnosed(&self, cause: &Cause) -> bool {
         *cause != Cause::QueryCanceled && self.database.as_deref().is_some_and(|database| !database.is_in_short_read())
     }
@@ -86,21 +88,32 @@ impl GuestState {
         wasmtime::Error::msg("the host ended the call")
     }
 
-    /// Ends a call whose memory would grow to `used` bytes, beyond its limit. Returns whether it grows all the same, for an
-    /// interpreter that gets a [`Grace`]: not until the interpreter has raised its error and called the host, and then a little.
+    /// Ends a call whose memory would grow to `used` bytes, beyond its limit. An error unwinds the guest at once.
+    ///
+    /// An interpreter gets a [`Grace`] instead, and the result says whether its memory grows. At first it does not, so
+    /// that the interpreter raises its own error. Once the interpreter has called the host, the memory may grow a
+    /// little, to format a stack.
     #[cold]
     fn exceed_memory(&mut self, used: u64) -> wasmtime::Result<bool> {
         let max = self.limits.memory_bytes;
         let cause = Cause::LimitReached { limit: Limit::MemoryBytes, max, actual: None };
         let unwind = self.end(cause.clone().into());
-        match &self.call.grace {
-            _ if !self.call.lines.is_script || !self.call.is_diagnosed(&cause) => return Err(unwind),
-            None => self.call.begin_grace(&cause, None),
-            Some(Grace { fuel_left: None, .. }) => {}
-            Some(_) if used - max <= GRACE_MEMORY_BYTES => return Ok(true),
-            Some(_) => return Err(unwind),
+        let gets_grace = self.call.lines.is_script && self.call.is_diagnosed(&cause);
+        if !gets_grace {
+            return Err(unwind);
         }
-        Ok(false)
+        let Some(grace) = &self.call.grace else {
+            self.call.begin_grace(&cause, None);
+            return Ok(false);
+        };
+        let has_called_host = grace.fuel_left.is_some();
+        if !has_called_host {
+            Ok(false)
+        } else if used - max <= GRACE_MEMORY_BYTES {
+            Ok(true)
+        } else {
+            Err(unwind)
+        }
     }
 }
 

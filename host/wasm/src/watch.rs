@@ -89,11 +89,11 @@ pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
 }
 
 /// Records the end of a call.
-pub(crate) fn end(begun: Instant, module: &Arc<str>, method: &str, fuel: u64) {
+pub(crate) fn end(started_at: Instant, module: &Arc<str>, method: &str, fuel: u64) {
     WATCHING.with_borrow_mut(|watching| {
         let Some(Watching { slow_after, index, seen }) = watching else { return };
         let index = index.take().unwrap_or_default();
-        let time = begun.elapsed();
+        let time = started_at.elapsed();
         spent::add(Spent { index, fuel, time });
         if time >= *slow_after && seen.slow.len() < SLOW_CALLS_MAX {
             seen.slow.push(SlowCall { index, module: Arc::clone(module), method: method.to_owned(), time, fuel });
@@ -135,9 +135,9 @@ mod tests {
 
     fn write(index: u64, lines: usize) {
         let module = Arc::from("a 1");
-        let begun = begin(index, true);
+        let started_at = begin(index, true);
         (0..lines).for_each(|_| line("info", &module, "text"));
-        begun.into_iter().for_each(|begun| end(begun, &module, "a/B", 7));
+        started_at.into_iter().for_each(|started_at| end(started_at, &module, "a/B", 7));
     }
 
     #[test]

@@ -124,11 +124,12 @@ pub(crate) fn write(to: &mut impl Write, artifact: &[u8]) -> io::Result<()> {
 fn read(engine: &Engine, path: &Path) -> io::Result<Component> {
     let file = fs::read(path)?;
     let artifact = checked(&file).ok_or_else(|| io::Error::other("it is damaged"))?;
-    // SAFETY: `deserialize` executes the bytes, so they must come from this engine's compiler. These bytes were written
-    // by `write` above, in this process or in the one that it has compile (the checksum, which covers all of them,
-    // shows that nothing has changed by accident since), for an engine of this configuration (its fingerprint is in the
-    // file's name, and was compared by the process that compiled; `deserialize` checks the artifact's own header). The
-    // folder is this host's own: whoever can write to it can replace the binary next to it as well.
+    // SAFETY: `deserialize` trusts the bytes as machine code, so they must come from this engine's compiler.
+    // - `write` above has written them, in this process or in its compiler process. The checksum covers all of them,
+    //   and shows that no accident has changed them since.
+    // - They are for an engine of this configuration. Its fingerprint is in the file's name, the compiler process has
+    //   compared it with its own, and `deserialize` checks the artifact's header.
+    // - The folder is this host's own: whoever can write to it can also replace the host's program.
     #[allow(unsafe_code)]
     let component = unsafe { Component::deserialize(engine, artifact) };
     component.map_err(io::Error::other)
@@ -161,7 +162,7 @@ impl Cache {
             }
         };
         for path in files.filter_map(Result::ok).map(|file| file.path()) {
-            if path.extension().is_some_and(|its| its == extension) && is_unwanted(&path) {
+            if path.extension().is_some_and(|actual| actual == extension) && is_unwanted(&path) {
                 discard(&path);
             }
         }
@@ -179,8 +180,8 @@ fn discard(path: &Path) {
 
 /// The artifact in a file; `None` if its magic number or checksum is wrong.
 fn checked(file: &[u8]) -> Option<&[u8]> {
-    let head = file.get(..HEAD)?;
+    let header = file.get(..HEAD)?;
     let artifact = file.get(HEAD..)?;
-    let (magic, sum) = head.split_at(MAGIC.len());
-    (magic == MAGIC && Sha256::digest(artifact).as_slice() == sum).then_some(artifact)
+    let (magic, checksum) = header.split_at(MAGIC.len());
+    (magic == MAGIC && Sha256::digest(artifact).as_slice() == checksum).then_some(artifact)
 }

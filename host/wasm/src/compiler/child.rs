@@ -123,8 +123,11 @@ pub fn compile_for_parent() -> ExitCode {
     hand_over(answer, io::stdout().lock()).map_or_else(End::code, |()| ExitCode::SUCCESS)
 }
 
-/// Writes the compiled module, or the text of an end. If the output is incomplete, that is a failure of this host,
-/// because a truncated text must not count as a refusal by all hosts.
+/// Writes the compiled module to `output`, or else the text of the failure. Returns the failure that the exit code must
+/// report.
+///
+/// Incomplete output is a failure of this host, whatever the answer was: a truncated text must not count as a refusal
+/// that all hosts share.
 fn hand_over(answer: Result<Vec<u8>, (End, String)>, mut output: impl Write) -> Result<(), End> {
     let (written, end) = match answer {
         Ok(artifact) => (cache::write(&mut output, &artifact), Ok(())),
@@ -134,6 +137,8 @@ fn hand_over(answer: Result<Vec<u8>, (End, String)>, mut output: impl Write) -> 
     end
 }
 
+/// Reads the task and the module from `input`, and compiles the module. Returns the artifact, or a failure with its
+/// text.
 fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     let task = Task::read(input).map_err(unable)?;
     confine(&task).map_err(unable)?;
@@ -147,18 +152,19 @@ fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     }
     let mut module = Vec::new();
     input.read_to_end(&mut module).map_err(unable)?;
-    let mut exhausted = false;
+    let mut is_out_of_memory = false;
+    // Processes may share a result only if everything that can change it is equal.
     let conditions = format!("{:x}-{}-{}-{}", task.engine, task.memory_bytes, task.seconds, task.restorable);
     let compiled = shared::once(shared::folder_of_tests().as_deref(), &module, &conditions, || {
         compile(&module, task.restorable, |bytes| {
             let compiled =
-                engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>());
+                engine.precompile_component(bytes).inspect_err(|error| is_out_of_memory = error.is::<OutOfMemory>());
             functions.iter().for_each(|functions| functions.trim());
             compiled
         })
     });
     let artifact = compiled.map_err(|bad| match bad {
-        _ if exhausted => (End::OutOfMemory, String::new()),
+        _ if is_out_of_memory => (End::OutOfMemory, String::new()),
         BadModule::TooComplex(why) => (End::TooComplex, why),
         BadModule::Invalid(why) => (End::Invalid, chain(&why)),
         BadModule::NotChecked(what, Some(why)) => (End::Failed, format!("{what}: {}", chain(&why))),
@@ -199,13 +205,15 @@ fn warn(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "warning: {text}");
 }
 
+/// Lowers a resource's soft limit to `most`, or to the hard limit if that is lower.
 fn limit(resource: Resource, most: u64) -> io::Result<()> {
     let (_, hard) = getrlimit(resource)?;
     Ok(setrlimit(resource, most.min(hard), hard)?)
 }
 
-/// Limits writable private memory, and makes the kernel kill this process before any other when memory runs out. A limit of address
-/// space is not useful: the allocator reserves much more of it than it uses. Also disables core dumps, which could fill the disk.
+/// Limits writable private memory, and makes the kernel kill this process before any other when memory runs out. A
+/// limit of address space is not useful: the allocator reserves much more of it than it uses. Also disables core dumps,
+/// which could fill the disk.
 #[cfg(target_os = "linux")]
 fn limit_memory(bytes: u64) -> io::Result<()> {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "1000") {

@@ -34,7 +34,8 @@ impl<T> Default for Modules<T> {
 }
 
 impl<T: Clone> Modules<T> {
-    /// The slot of a module. Creates it if there is none.
+    /// The slot of a module, which becomes the most recently used one. Creates the slot if there is none, and then
+    /// evicts the least recently used module that no thread is compiling, if there are too many.
     pub(crate) fn slot(&self, digest: &Digest) -> Arc<Slot<T>> {
         let mut slots = self.slots.lock();
         let slot = match slots.iter().position(|(d, _)| d == digest).and_then(|i| slots.remove(i)) {
@@ -105,18 +106,20 @@ impl<T: Clone> Slot<T> {
         matches!(*self.state.lock(), State::Claimed(1..))
     }
 
-    /// The result for the module if it is compiled. Otherwise waits up to `patience` for a thread that is compiling it,
-    /// and then gives the task to the caller, unless another thread has taken it that way.
-    pub(crate) fn claim(self: &Arc<Self>, patience: Duration) -> Turn<T> {
-        let since = Instant::now();
+    /// Returns the module's result, or else a claim, which obliges the caller to compile the module.
+    ///
+    /// If one thread is compiling the module, this waits up to `timeout` for its result, and then lets the caller
+    /// compile too. If [`THREADS_MAX`] threads are compiling, it waits without a limit until one of them ends.
+    pub(crate) fn claim(self: &Arc<Self>, timeout: Duration) -> Turn<T> {
+        let started_at = Instant::now();
         let mut state = self.state.lock();
         loop {
             match &mut *state {
                 State::Done(outcome) => return Turn::Done(outcome.clone()),
                 State::Claimed(THREADS_MAX..) => self.changed.wait(&mut state),
-                State::Claimed(1..) if since.elapsed() < patience => {
-                    let left = patience.saturating_sub(since.elapsed());
-                    self.changed.wait_for(&mut state, left);
+                State::Claimed(1..) if started_at.elapsed() < timeout => {
+                    let remaining = timeout.saturating_sub(started_at.elapsed());
+                    self.changed.wait_for(&mut state, remaining);
                 }
                 State::Claimed(threads) => {
                     *threads += 1;
@@ -140,9 +143,7 @@ impl<T: Clone> Claim<T> {
         *state = State::Done(outcome.clone());
         outcome
     }
-}
 
-impl<T: Clone> Claim<T> {
     /// The result that another thread has stored meanwhile.
     pub(crate) fn made_by_another(&self) -> Option<T> {
         match &*self.0.state.lock() {

@@ -22,21 +22,22 @@ pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
     }
 }
 
-/// Checks the complexity of a module's bytes, and passes them to the engine's compiler `with`. With `restorable`, the module is
-/// [extended](extend) if it can be. Only the module's own bytes decide whether it is refused, and why.
+/// Checks the complexity of a module's bytes, and passes them to `run_compiler`. With `restorable`, the module is first
+/// [extended](extend), and is compiled unchanged only if that fails. So only the module's own bytes decide whether it
+/// is refused, and why.
 pub(crate) fn compile<T>(
     bytes: &[u8],
     restorable: bool,
-    mut with: impl FnMut(&[u8]) -> wasmtime::Result<T>,
+    mut run_compiler: impl FnMut(&[u8]) -> wasmtime::Result<T>,
 ) -> Result<T, BadModule> {
     check_complexity(bytes)?;
     if restorable
         && let Some(extended) = extend(bytes)
-        && let Ok(compiled) = with(&bounded(&extended))
+        && let Ok(compiled) = run_compiler(&bounded(&extended))
     {
         return Ok(compiled);
     }
-    with(&bounded(bytes)).map_err(|error| {
+    run_compiler(&bounded(bytes)).map_err(|error| {
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
         match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {
             Ok(_) => BadModule::NotChecked("the engine failed to compile it".to_owned(), Some(source(error))),

@@ -42,12 +42,17 @@ const ALL_CARRIED_MAX: u64 = 4_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Complexity {
     pub functions: u64,
-    /// Bytes of the largest function. The next three counts are also the maxima over all functions.
+    /// Bytes of the largest function.
     pub function_bytes: u64,
+    /// The deepest nesting of blocks in any function.
     pub nesting: u64,
+    /// The most values times branches in one function. The compiler tracks each value across each branch.
     pub live: u64,
+    /// The most values that the blocks, branches and calls of one function pass.
     pub carried: u64,
+    /// The sum of `live` over all functions.
     pub all_live: u64,
+    /// The sum of `carried` over all functions.
     pub all_carried: u64,
 }
 
@@ -86,6 +91,7 @@ pub(crate) fn complexity(bytes: &[u8]) -> Result<Complexity> {
 }
 
 impl Complexity {
+    /// Describes the first count that exceeds its bound; `None` if all are within their bounds.
     fn excess(&self) -> Option<String> {
         let bounds = [
             ("functions", self.functions, FUNCTIONS_MAX),
@@ -96,10 +102,12 @@ impl Complexity {
             ("values that blocks, branches and calls of one function carry", self.carried, CARRIED_MAX),
             ("values that blocks, branches and calls carry, of all functions", self.all_carried, ALL_CARRIED_MAX),
         ];
-        let over = bounds.into_iter().find(|(_, is, max)| is > max);
-        over.map(|(what, is, max)| format!("{what}: {is}, maximum {max}"))
+        let exceeded = bounds.into_iter().find(|(_, count, max)| count > max);
+        exceeded.map(|(what, count, max)| format!("{what}: {count}, maximum {max}"))
     }
 
+    /// Validates one function and adds its counts. Stops early when a count exceeds its bound, because the module is
+    /// then refused.
     fn add(&mut self, function: &mut FuncValidator<ValidatorResources>, body: &FunctionBody<'_>) -> Result<()> {
         self.functions += 1;
         self.function_bytes = self.function_bytes.max(body.as_bytes().len() as u64);
@@ -114,12 +122,13 @@ impl Complexity {
         let mut operators = OperatorsReader::new(reader);
         while !operators.eof() && live <= LIVE_MAX && carried <= CARRIED_MAX && self.nesting <= NESTING_MAX {
             let (operator, offset) = operators.read_with_offset()?;
-            // The index into the table is not passed on.
-            let (ways, index) = match &operator {
+            // A `br_table` branches once to each target and to its default. One of its operands only selects the
+            // target, and is not passed on.
+            let (target_count, selector_count) = match &operator {
                 Operator::BrTable { targets } => (u64::from(targets.len()) + 1, 1),
                 _ => (1, 0),
             };
-            let (branches, carries) = match operator {
+            let (is_branch, passes_values) = match operator {
                 Operator::BrTable { .. }
                 | Operator::Block { .. }
                 | Operator::Loop { .. }
@@ -140,12 +149,13 @@ impl Complexity {
                 | Operator::ReturnCallRef { .. } => (false, true),
                 _ => (false, false),
             };
-            if branches {
-                live += ways * (locals + u64::from(function.operand_stack_height()));
+            if is_branch {
+                live += target_count * (locals + u64::from(function.operand_stack_height()));
             }
-            if carries {
-                let (takes, gives) = operator.operator_arity(&*function).unwrap_or_default();
-                carried += ways * u64::from(takes.saturating_add(gives).saturating_sub(index));
+            if passes_values {
+                let (input_count, output_count) = operator.operator_arity(&*function).unwrap_or_default();
+                carried +=
+                    target_count * u64::from(input_count.saturating_add(output_count).saturating_sub(selector_count));
             }
             function.op(offset, &operator)?;
             self.nesting = self.nesting.max(u64::from(function.control_stack_height()));

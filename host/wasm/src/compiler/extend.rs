@@ -1,9 +1,11 @@
-//! Decides whether a module's instances can be [restored](crate::restore), and adds the parts for it before it is compiled.
+//! Decides whether a module's instances can be [restored](crate::restore), and adds the parts for it before it is
+//! compiled.
 //!
-//! Fuel, traps and the depth at which a recursion ends are results, so the module's own functions must compile to the same
-//! instructions as without the parts. Therefore everything is appended, and no index changes. A core module with state gets a
-//! copy of each mutable global, and one function that saves to these copies or restores from them. No global and no memory
-//! becomes exported: Wasmtime assumes that exported ones may be the same, and would optimize their uses in another way.
+//! Fuel, traps and the depth at which a recursion ends are results, so the module's own functions must compile to the
+//! same instructions as without the parts. Therefore everything is appended, and no index changes. A core module with
+//! state gets a copy of each mutable global, and one function that saves to these copies or restores from them. No
+//! global and no memory becomes exported: Wasmtime assumes that exported ones may be the same, and would optimize their
+//! uses in another way.
 
 use std::{borrow::Cow, collections::HashSet};
 
@@ -30,8 +32,8 @@ const EXPORT: &str = "telegraft:restore";
 /// Maximum number of mutable globals in all core modules together. It bounds the added code.
 const GLOBALS_MAX: usize = 4_096;
 
-/// Maximum number of different core types. The added one moves those of later core modules up by one, and near 4,096 that would
-/// change how ARM64 code loads them.
+/// Maximum number of different core types. The added one moves those of later core modules up by one, and near 4,096
+/// that would change how ARM64 code loads them.
 const TYPES_MAX: usize = 1_000;
 
 /// The sections of a core module, in the order in which they must appear.
@@ -67,8 +69,9 @@ struct State<'a> {
     memories: Vec<&'a str>,
 }
 
-/// A component with its parts; `None` if it could keep state that no part restores. The component must be valid, so that it cannot
-/// refer to anything that is added.
+/// Returns the component with the added functions, or *parts*, that save and restore its state. Returns `None` if the
+/// component could keep state that no part restores. The component must be valid, so that it cannot refer to anything
+/// that is added.
 pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
     let types = types(bytes)?;
     let mut component = Component::new();
@@ -76,7 +79,7 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
     // The state of each core module, and the module of each core instance that has one.
     let mut states = Vec::new();
     let mut instances = Vec::new();
-    let mut globals = 0;
+    let mut mutable_globals = 0;
     let mut core_types = HashSet::new();
     for (id, content) in &sections {
         let mut extended = None;
@@ -84,11 +87,13 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
             CORE_MODULE => {
                 let types = self::types(content)?;
                 let state = state(content, &types)?;
-                globals += state.globals.len();
-                let all = types.as_ref();
-                core_types
-                    .extend((0..all.core_type_count_in_module()).map(|at| all[all.core_type_at_in_module(at)].clone()));
-                if globals > GLOBALS_MAX || core_types.len() > TYPES_MAX {
+                mutable_globals += state.globals.len();
+                let module_types = types.as_ref();
+                core_types.extend(
+                    (0..module_types.core_type_count_in_module())
+                        .map(|at| module_types[module_types.core_type_at_in_module(at)].clone()),
+                );
+                if mutable_globals > GLOBALS_MAX || core_types.len() > TYPES_MAX {
                     return None;
                 }
                 if !(state.globals.is_empty() && state.memories.is_empty()) {
@@ -110,15 +115,20 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
         }
         component.section(&RawSection { id: *id, data: extended.as_deref().unwrap_or(content) });
     }
-    // Otherwise an import, an alias or an export has taken an index, and those in `instances` are not places in `states`.
+    // `instances` has module indexes, which are used as positions in `states` below. The two agree only if no import,
+    // alias or export of a core module has taken an index.
     if types.as_ref().module_count() as usize != states.len() {
         return None;
     }
+    // Each memory gets a part, through which the host reaches it. An instance with globals but no memory needs one part
+    // too.
     let mut parts = Vec::new();
     for (instance, module) in (0..).zip(instances) {
-        let Some(State { globals, memories }) = module.and_then(|module| states.get(module)) else { continue };
+        let Some(State { globals: mutable_globals, memories }) = module.and_then(|module| states.get(module)) else {
+            continue;
+        };
         parts.extend(memories.iter().map(|memory| (instance, Some(*memory))));
-        if memories.is_empty() && !globals.is_empty() {
+        if memories.is_empty() && !mutable_globals.is_empty() {
             parts.push((instance, None));
         }
     }
@@ -150,13 +160,15 @@ fn sections(bytes: &[u8]) -> Option<Sections<'_>> {
     Some(sections)
 }
 
-/// Whether an inner component has no state, and only passes on types and functions, like those that build tools make for an
-/// exported interface.
+/// Whether an inner component has no state, and only passes on types and functions, like those that build tools make
+/// for an exported interface. Returns `None` if it cannot be parsed.
 fn only_forwards(component: &[u8]) -> Option<bool> {
     Some(!sections(component)?.iter().any(|(id, _)| [CORE_MODULE, CORE_INSTANCE, COMPONENT, CANONICAL].contains(id)))
 }
 
-/// Whether these canonical functions leave the tables of handles empty. The host has no resources to pass.
+/// Whether none of these canonical functions creates a handle of a resource, which would be state that no part
+/// restores. The host passes no resources either, so the tables of handles stay empty. Returns `None` if the section
+/// cannot be parsed.
 fn makes_no_handles(section: &[u8]) -> Option<bool> {
     use CanonicalFunction::{Lift, Lower, ResourceDrop, ResourceRep};
     let mut functions = ComponentCanonicalSectionReader::new(BinaryReader::new(section, 0)).ok()?.into_iter();
@@ -195,8 +207,11 @@ fn state<'a>(module: &'a [u8], types: &Types) -> Option<State<'a>> {
     })
 }
 
-/// Of the instructions of [`PROPOSALS`], these are all that change something other than a memory or a global. `memory.init` does
-/// not, but the added globals would move what it reads in Wasmtime's data of the instance, and so change its code.
+/// Whether a function has an instruction that rules out restoring; `None` if it cannot be parsed.
+///
+/// The list has every instruction of [`PROPOSALS`] that changes something other than a memory or a global. It also has
+/// `memory.init`, which changes only a memory. But it reads Wasmtime's data of the instance at an offset that the added
+/// globals would move, so its machine code would change.
 fn changes_tables_or_uses_segments(body: &FunctionBody<'_>) -> Option<bool> {
     use Operator::{DataDrop, ElemDrop, MemoryInit, TableCopy, TableFill, TableGrow, TableInit, TableSet};
     let mut operators = body.get_operators_reader().ok()?;
@@ -212,7 +227,8 @@ fn changes_tables_or_uses_segments(body: &FunctionBody<'_>) -> Option<bool> {
     Some(false)
 }
 
-/// Adds the copies of the globals to a core module, and the function `(param $save i32)`.
+/// Adds a copy of each mutable global to a core module, and exports a function `(param $save i32)`. The function saves
+/// the globals to their copies if its parameter is not zero, and otherwise restores them.
 fn extend_module(module: &[u8], types: &Types, state: &State<'_>) -> Option<Vec<u8>> {
     let types = types.as_ref();
     let pairs = || state.globals.iter().map(|(global, _)| *global).zip(types.global_count()..);

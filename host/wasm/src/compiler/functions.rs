@@ -1,12 +1,12 @@
-//! The cache of compiled functions. All modules in TypeScript have the same engine, and all in Python the same interpreter, so most
-//! of a new module was compiled before.
+//! The cache of compiled functions. All modules in TypeScript have the same engine, and all in Python the same
+//! interpreter, so most of a new module was compiled before.
 //!
-//! Cranelift finds a function by the SHA-256 of its whole intermediate code and of the compiler's settings. So a module gets the
-//! code of another one only where its own would be the same, byte for byte. Each function is a file: a SHA-256 of its key and its
-//! content, and then that content. Files are not synced, and any failure here only costs time.
+//! Cranelift finds a function by the SHA-256 of its whole intermediate code and of the compiler's settings. So a module
+//! gets the code of another one only where its own would be the same, byte for byte. Each function is a file: a SHA-256
+//! of its key and its content, and then that content. Files are not synced, and any failure here only costs time.
 //!
-//! So does an accident of Cranelift: a reused function keeps its exception tables, which count in the next one's key. With several
-//! threads, some functions therefore miss the cache.
+//! So does an accident of Cranelift: a reused function keeps its exception tables, which count in the next one's key.
+//! With several threads, some functions therefore miss the cache.
 
 use std::{
     borrow::Cow,
@@ -42,11 +42,12 @@ impl Functions {
     }
 
     fn trim_to(&self, bytes_max: u64) {
-        let described = |file: fs::DirEntry| {
-            let about = file.metadata().ok()?;
-            Some((about.modified().ok()?, about.len().next_multiple_of(BLOCK_BYTES), file.path()))
+        let describe = |file: fs::DirEntry| {
+            let metadata = file.metadata().ok()?;
+            Some((metadata.modified().ok()?, metadata.len().next_multiple_of(BLOCK_BYTES), file.path()))
         };
-        let mut files: Vec<_> = fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(described).collect();
+        let mut files: Vec<_> = fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(describe).collect();
+        // Sorted by the time of the last use, which `get` records as the modification time.
         files.sort();
         let mut bytes = 0;
         for (_, size, path) in files.into_iter().rev() {
@@ -58,6 +59,7 @@ impl Functions {
     }
 }
 
+/// The checksum of a cached file. It covers the key too, so that a file is not accepted under another key.
 pub(super) fn checksum(key: &[u8], content: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(key).chain_update(content).finalize().into()
 }

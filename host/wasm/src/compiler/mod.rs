@@ -152,7 +152,7 @@ impl Compiler {
         }
         check_preamble(bytes)?;
         // One at a time, because inspections share the few instance slots that neither apply nor reads take.
-        let _one = self.inner.inspecting.lock();
+        let _inspection_guard = self.inner.inspecting.lock();
         let digest = Digest::of(bytes);
         self.inspect_sized(digest, bytes).inspect_err(|bad| {
             // The compiled module is not needed again, and many of them would fill the disk.
@@ -266,8 +266,8 @@ impl Compiler {
         self.inner.cache.clear_leftovers();
     }
 
-    /// A fresh instance of a module: a new one, or one that was [given back](Self::give_back) and restored. No call can tell
-    /// them apart.
+    /// A fresh instance of a module: a new one, or one that was [given back](Self::give_back) and restored. No call can
+    /// tell them apart.
     ///
     /// # Errors
     ///
@@ -280,12 +280,14 @@ impl Compiler {
         }
     }
 
-    /// Takes an instance that is no longer needed. Restores it for a later [`Self::fresh`] if it can, and drops it otherwise.
+    /// Takes an instance that is no longer needed. Restores it for a later [`Self::fresh`] if it can, and drops it
+    /// otherwise.
     pub fn give_back(&self, guest: Guest) {
         self.inner.spares.give_back(guest);
     }
 
-    /// Drops the restored instances that have had no call since the previous call of this function. May take milliseconds.
+    /// Drops the restored instances that have had no call since the previous call of this function. May take
+    /// milliseconds.
     pub fn drop_idle_instances(&self) {
         self.inner.spares.drop_idle();
     }
@@ -296,12 +298,14 @@ impl Compiler {
         self.inner.spares.bytes()
     }
 
-    /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together.
+    /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together, so
+    /// `true` also means that the instance now holds one of those slots.
     pub fn may_keep(&self, guest: &mut Guest) -> bool {
         guest.take_slot(&self.inner.kept_slots, 0)
     }
 
-    /// Like [`Self::may_keep`], for an instance that answers reads. These leave most places to instances that apply entries.
+    /// Like [`Self::may_keep`], for an instance that answers reads. Such instances leave three quarters of the slots to
+    /// instances that apply entries.
     pub fn may_keep_for_reads(&self, guest: &mut Guest) -> bool {
         guest.take_slot(&self.inner.kept_slots, engine::KEPT_INSTANCES_MAX as usize / 4 * 3)
     }
@@ -320,22 +324,24 @@ impl Compiler {
     /// Compiles a module, and stores it in the cache folder.
     fn make(&self, digest: &Digest, bytes: &[u8], priority: Priority) -> Result<Prepared, BadModule> {
         check_preamble(bytes)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let Inner { engine, cache, process, .. } = &*self.inner;
         let component = match process {
             Some(process) => {
-                let adopt = |restorable| {
+                let compile_and_load = |restorable| {
                     process.compile(bytes, restorable, cache, priority).map(|draft| cache.adopt(engine, digest, draft))
                 };
-                // What is added may take the module over a limit of the pool, which only this process knows.
-                let adopted = match adopt(true)? {
+                // The parts that make a module restorable may take it over a limit of the instance pool. Only this
+                // process has the pool, so that shows when the module is loaded, and the module is then compiled
+                // without the parts.
+                let loaded = match compile_and_load(true)? {
                     Ok(component) => Ok(component),
                     Err(error) => {
                         tracing::info!(%digest, %error, "each call of this module gets a new instance");
-                        adopt(false)?
+                        compile_and_load(false)?
                     }
                 };
-                adopted
+                loaded
                     .map_err(|error| BadModule::NotChecked("the engine rejected it".to_owned(), Some(source(error))))?
             }
             None => {
@@ -344,10 +350,11 @@ impl Compiler {
                 component
             }
         };
-        tracing::debug!(%digest, took = ?begun.elapsed(), "module compiled");
+        tracing::debug!(%digest, took = ?started_at.elapsed(), "module compiled");
         self.link(digest, &component)
     }
 
+    /// Checks a compiled component's imports and exports against the contract, and connects it to the host's functions.
     fn link(&self, digest: &Digest, component: &Component) -> Result<Prepared, BadModule> {
         let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;
@@ -362,8 +369,10 @@ impl Compiler {
     }
 }
 
-/// Stores the result for all threads if the bytes decided it. Otherwise returns another thread's result, if there is
-/// one, and the next caller tries again.
+/// Ends a claim with the outcome of a compilation, and returns the outcome that the caller must use.
+///
+/// An outcome that the module's bytes decided is stored for all threads. A failure of this host is not stored, so that
+/// the next caller tries again; if another thread has stored a result meanwhile, that result replaces the failure.
 fn kept(
     claim: Claim<Result<Prepared, BadModule>>,
     outcome: Result<Prepared, BadModule>,

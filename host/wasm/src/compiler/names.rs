@@ -6,7 +6,8 @@ use wasmparser::{KnownCustom, Name, NameSectionReader, Parser, Payload};
 
 use crate::stack::NAME_BYTES_MAX;
 
-/// The component, in which each name section with too long a name is renamed. All other bytes stay where they are.
+/// Returns the component with each name section that has too long a name renamed from `name` to `nam-`, so that the
+/// engine ignores the section. The length stays the same, so all other bytes keep their offsets.
 pub(super) fn bounded(component: &[u8]) -> Cow<'_, [u8]> {
     let mut bytes = Cow::Borrowed(component);
     for payload in Parser::new(0).parse_all(component).map_while(Result::ok) {

@@ -85,30 +85,30 @@ impl CompilerProcess {
         cache: &Cache,
         priority: Priority,
     ) -> Result<NamedTempFile, BadModule> {
-        let longest = self.time_max.saturating_mul(CLOCK_TIMES);
+        let timeout = self.time_max.saturating_mul(CLOCK_TIMES);
         if priority == Priority::Idle {
             let per_byte = IDLE_MAX_PER_BYTE.saturating_mul(u32::try_from(wasm.len()).unwrap_or(u32::MAX));
-            if let Some(ended) =
-                self.run(wasm, restorable, cache, true, longest.min(IDLE_MAX + per_byte)).map_err(not_run)?
-            {
-                return self.explain(wasm, ended);
+            let idle_timeout = timeout.min(IDLE_MAX + per_byte);
+            if let Some((status, output)) = self.run(wasm, restorable, cache, true, idle_timeout).map_err(not_run)? {
+                return self.explain(wasm, status, output);
             }
             tracing::info!("this host's cores are not idle: the module is compiled again, at normal priority");
         }
-        match self.run(wasm, restorable, cache, false, longest).map_err(not_run)? {
-            Some(ended) => self.explain(wasm, ended),
+        match self.run(wasm, restorable, cache, false, timeout).map_err(not_run)? {
+            Some((status, output)) => self.explain(wasm, status, output),
             None => Err(self.too_long()),
         }
     }
 
-    /// Runs the process. Returns `None` if it did not end `within` this time, and was killed.
+    /// Runs the process, and returns its exit status and its standard output. Returns `None` if it was killed after
+    /// `timeout`.
     fn run(
         &self,
         wasm: &[u8],
         restorable: bool,
         cache: &Cache,
         idle: bool,
-        within: Duration,
+        timeout: Duration,
     ) -> io::Result<Option<(ExitStatus, NamedTempFile)>> {
         let task = Task {
             parent: u64::from(std::process::id()),
@@ -124,25 +124,22 @@ impl CompilerProcess {
         task.write(&mut input)?;
         input.write_all(wasm)?;
         input.rewind()?;
+        let functions_folder = if wasm.len() >= MODULE_BYTES_MIN { cache.functions() } else { None };
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .env_remove(FUNCTIONS_VARIABLE)
-            .envs(
-                (wasm.len() >= MODULE_BYTES_MIN)
-                    .then(|| cache.functions())
-                    .flatten()
-                    .map(|folder| (FUNCTIONS_VARIABLE, path_for_child(folder, is_dumpable()))),
-            )
+            .envs(functions_folder.map(|folder| (FUNCTIONS_VARIABLE, path_for_child(folder, is_dumpable()))))
             .stdin(input)
             .stdout(output.as_file().try_clone()?)
             // Ctrl-C must only reach this process, which ends its children itself.
             .process_group(0)
             .spawn()?;
-        Ok(end_of(&mut child, within)?.map(|status| (status, output)))
+        Ok(end_of(&mut child, timeout)?.map(|status| (status, output)))
     }
 
-    /// Returns the compiled module, or explains why there is none.
-    fn explain(&self, wasm: &[u8], (status, output): (ExitStatus, NamedTempFile)) -> Result<NamedTempFile, BadModule> {
+    /// Returns the process' output if it has compiled the module, and otherwise the error that its exit status stands
+    /// for.
+    fn explain(&self, wasm: &[u8], status: ExitStatus, output: NamedTempFile) -> Result<NamedTempFile, BadModule> {
         let of_this_host = |why: &str| BadModule::NotChecked(why.to_owned(), None);
         let with_text = |bad: fn(String) -> BadModule| match std::fs::read(output.path()) {
             Ok(text) => bad(short(&String::from_utf8_lossy(&text))),
@@ -188,13 +185,13 @@ impl CompilerProcess {
     }
 }
 
-/// The path by which a child reaches a folder. Linux lets a child use this process's [anchors](anchor) only if this process is
-/// dumpable, which it is not if `setcap` has given the program a capability (proc_pid_fd(5)).
+/// The path by which a child reaches a folder. Linux lets a child use this process's [anchors](anchor) only if this
+/// process is dumpable, which it is not if `setcap` has given the program a capability (proc_pid_fd(5)).
 fn path_for_child(folder: PathBuf, is_dumpable: bool) -> PathBuf {
     if is_dumpable { folder } else { anchor::name_of(&folder) }
 }
 
-/// Linux gives the list of open files to root if a process is not dumpable.
+/// Whether this process is dumpable. If it is not, Linux makes root the owner of its `/proc/self/fd`.
 fn is_dumpable() -> bool {
     let owner_of = |path: &str| std::fs::metadata(path).map(|metadata| metadata.uid()).ok();
     owner_of("/proc/self/fd") == owner_of("/proc/self")
@@ -205,13 +202,13 @@ fn not_run(error: io::Error) -> BadModule {
 }
 
 /// Waits for the end of a process. If it is still running after this time, kills it and returns `None`.
-fn end_of(child: &mut Child, within: Duration) -> io::Result<Option<ExitStatus>> {
-    let begun = Instant::now();
+fn end_of(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+    let started_at = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        if begun.elapsed() >= within {
+        if started_at.elapsed() >= timeout {
             child.kill()?;
             child.wait()?;
             return Ok(None);
@@ -262,10 +259,10 @@ mod tests {
 
     #[test]
     fn a_process_that_does_not_end_is_killed() {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let refusal = compiled("sleep", &["600"], Duration::from_millis(20)).unwrap_err();
         assert!(matches!(refusal, BadModule::TooExpensive(_)), "{refusal}");
-        assert!(begun.elapsed() < Duration::from_secs(300));
+        assert!(started_at.elapsed() < Duration::from_secs(300));
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Lets the hosts of a test run, or of `telegraft dev`, share compiled modules. Otherwise each would compile the same few.
+//! Lets the hosts of a test run, or of `telegraft dev`, share compiled modules. Otherwise each would compile the same
+//! few.
 //!
-//! Both name a folder in [`SHARED_VARIABLE`]. Without that variable, this file does nothing. A failure here only costs time.
+//! Both name a folder in [`SHARED_VARIABLE`]. Without that variable, this file does nothing. A failure here only costs
+//! time.
 
 use std::{
     env,
@@ -21,7 +23,8 @@ pub fn folder_of_tests() -> Option<PathBuf> {
     env::var_os(SHARED_VARIABLE).filter(|folder| !folder.is_empty()).map(PathBuf::from)
 }
 
-/// The result of `compile`, or that which another process has got for this module and these `conditions`.
+/// Returns the artifact that another process has left in `folder` for this module and these `conditions`. If there is
+/// none, calls `compile`, and leaves its artifact there.
 pub(super) fn once<E>(
     folder: Option<&Path>,
     module: &[u8],
@@ -31,7 +34,8 @@ pub(super) fn once<E>(
     let Some(folder) = folder else { return compile() };
     let name = format!("{}-{conditions}", Digest::of(module));
     let path = folder.join(&name);
-    // The hosts of a cluster ask at the same time.
+    // The hosts of a cluster need a module at the same time. With the lock, one of them compiles it while the others
+    // wait.
     let _lock = File::create(path.with_extension("lock")).and_then(|file| file.lock().map(|()| file));
     if let Ok(mut artifact) = fs::read(&path)
         && let Some((content, sum)) = artifact.split_last_chunk()

@@ -15,10 +15,10 @@ fn wasm(text: &str) -> Vec<u8> {
 #[test]
 fn a_sound_module_is_described() {
     let bytes = IDLE.build();
-    let found = compiler().inspect(&bytes).unwrap();
-    assert_eq!((found.name.as_str(), found.version.as_str(), found.schema), ("guest", "1.0.0", 0));
-    assert_eq!((found.size, found.contract), (bytes.len() as u64, Contract::V0_1));
-    assert!(found.exports.contains(&"telegraft:machine/machine@0.1.0".to_owned()), "{found:?}");
+    let inspection = compiler().inspect(&bytes).unwrap();
+    assert_eq!((inspection.name.as_str(), inspection.version.as_str(), inspection.schema), ("guest", "1.0.0", 0));
+    assert_eq!((inspection.size, inspection.contract), (bytes.len() as u64, Contract::V0_1));
+    assert!(inspection.exports.contains(&"telegraft:machine/machine@0.1.0".to_owned()), "{inspection:?}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests that no call can tell a restored instance from a new one. Hostile modules try to carry something from call to call in
-//! each place where an instance has state.
+//! Tests that no call can tell a restored instance from a new one. Hostile modules try to carry something from call to
+//! call in each place where an instance has state.
 
 use bytes::Bytes;
 use telegraft_ports::{Cause, Digest};
@@ -42,7 +42,8 @@ impl Host {
         self.compiler.fresh(module, self.limits, label("a", "1")).map_err(cause)
     }
 
-    /// Makes a call in a fresh instance, and checks it against one in a new instance. Returns whether the first was restored.
+    /// Makes a call in a fresh instance, and checks it against one in a new instance. Returns whether the first was
+    /// restored.
     fn call(&mut self, module: &Prepared, method: &str, payload: &str) -> (Seen, bool) {
         let mut new = self.compiler.without_restoring().fresh(module, self.limits, label("a", "1")).unwrap();
         let mut guest = self.fresh(module).unwrap();
@@ -54,7 +55,8 @@ impl Host {
         (seen, restored)
     }
 
-    /// Makes calls with long and empty payloads in turn, which must succeed. Returns whether the last had a restored instance.
+    /// Makes calls with long and empty payloads in turn, which must succeed. Returns whether the last had a restored
+    /// instance.
     fn restores(&mut self, bytes: &[u8]) -> bool {
         let module = self.prepare(bytes);
         let mut restored = false;
