@@ -1,8 +1,8 @@
 //! Makes SQLite open files by their [anchors](telegraft_ports::anchor).
 //!
-//! SQLite resolves all symbolic links in the path of a database, and then opens the database, its WAL and its journal by the
-//! result (<https://www.sqlite.org/c3ref/vfs.html>, `xFullPathname`). An anchor looks like a link, so SQLite would be back at
-//! the path that another disk may have taken. This layer leaves such paths as they are.
+//! SQLite resolves all symbolic links in the path of a database, and then opens the database, its WAL and its journal
+//! by the result (<https://www.sqlite.org/c3ref/vfs.html>, `xFullPathname`). An anchor looks like a link, so SQLite
+//! would be back at the path that another disk may have taken. This layer leaves such paths as they are.
 
 #![allow(
     unsafe_code,
@@ -27,8 +27,9 @@ static SYSTEM: OnceLock<Option<FullPathname>> = OnceLock::new();
 
 /// Installs the layer below all others. Must be called before the first connection is opened; later calls do nothing.
 pub fn follow_anchors() {
-    // SAFETY: SQLite initializes itself when it is asked for a layer. The system's layer is never changed or freed, and is copied
-    // whole. The copy keeps the private data that the system's functions look for, and lives forever, as registration requires.
+    // SAFETY: SQLite initializes itself when it is asked for a layer. The system's layer is never changed or freed, and
+    // is copied whole. The copy keeps the private data that the system's functions look for, and lives forever, as
+    // registration requires.
     SYSTEM.get_or_init(|| unsafe {
         let system = ffi::sqlite3_vfs_find(ptr::null()).as_ref()?;
         let ours = sqlite3_vfs {
@@ -42,8 +43,8 @@ pub fn follow_anchors() {
     });
 }
 
-/// The path by which SQLite opens a database in an anchored folder; `None` if SQLite resolves the path itself. It must do so for
-/// a file that is itself a link, because it opens files with `O_NOFOLLOW`.
+/// The path by which SQLite opens a database in an anchored folder; `None` if SQLite resolves the path itself. It must
+/// do so for a file that is itself a link, because it opens files with `O_NOFOLLOW`.
 pub(crate) fn full_path(path: &Path) -> Option<PathBuf> {
     (anchor::is_anchored(path) && !path.is_symlink()).then(|| anchor::resolve(path))
 }

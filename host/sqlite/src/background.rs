@@ -22,8 +22,8 @@ const SYNC_STEP_BYTES: u32 = 1 << 20;
 /// The time that this process has spent on work for which clients wait, in microseconds.
 static FOREGROUND_US: AtomicU64 = AtomicU64::new(0);
 
-/// Syncs a file with many unwritten pages, without pauses. They go to the disk in steps, so that a sync of the log never waits
-/// behind all of them.
+/// Syncs a file with many unwritten pages, without pauses. They go to the disk in steps, so that a sync of the log
+/// never waits behind all of them.
 ///
 /// # Errors
 ///
@@ -49,26 +49,28 @@ impl Background {
     /// Begins the first step.
     #[must_use]
     pub fn begin() -> Self {
-        let usual = system::priority().filter(|_| system::set_priority(system::IDLE));
+        let current_priority = system::priority();
+        let is_lowered = current_priority.is_some() && system::set_priority(system::IDLE);
         Self {
-            usual,
+            usual: if is_lowered { current_priority } else { None },
             step_began: Instant::now(),
             foreground_us: FOREGROUND_US.load(Relaxed),
             _stays_on_its_thread: PhantomData,
         }
     }
 
-    /// Counts work for which clients have waited.
+    /// Counts work for which clients have waited. Background work pauses only in proportion to this.
     pub fn competes_with(time: Duration) {
         FOREGROUND_US.fetch_add(time.as_micros() as u64, Relaxed);
     }
 
-    /// Ends a step. On a busy host, waits as long as it took, so that the work has the disk and a core for half of the time.
-    /// On an idle one, it does not wait.
+    /// Ends a step. On a busy host, waits as long as the step took, so that the work has the disk and a core for half
+    /// of the time. On an idle host, does not wait.
     pub fn pause(&mut self) {
-        let competed = Duration::from_micros(FOREGROUND_US.load(Relaxed).wrapping_sub(self.foreground_us));
-        thread::sleep(self.step_began.elapsed().min(competed * 2).min(PAUSE_MAX));
-        (self.step_began, self.foreground_us) = (Instant::now(), FOREGROUND_US.load(Relaxed));
+        let foreground_time = Duration::from_micros(FOREGROUND_US.load(Relaxed).wrapping_sub(self.foreground_us));
+        thread::sleep(self.step_began.elapsed().min(foreground_time * 2).min(PAUSE_MAX));
+        self.step_began = Instant::now();
+        self.foreground_us = FOREGROUND_US.load(Relaxed);
     }
 
     /// How long the current step has taken.
@@ -76,8 +78,8 @@ impl Background {
         self.step_began.elapsed()
     }
 
-    /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal, for which
-    /// the syncs of the log would wait.
+    /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal,
+    /// for which the syncs of the log would wait.
     pub fn write_back(file: &File) -> io::Result<()> {
         write_range(file, 0, 0)
     }
@@ -85,8 +87,8 @@ impl Background {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        if let Some(usual) = self.usual {
-            system::set_priority(usual);
+        if let Some(priority) = self.usual {
+            system::set_priority(priority);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The bounds on the memory of a statement. Steps do not bound it: one step can copy a long value into each column, or load a row
-//! of each part of a sort. So SQLite allocates through a layer over its own allocator
+//! The bounds on the memory of a statement. Steps do not bound it: one step can copy a long value into each column, or
+//! load a row of each part of a sort. So SQLite allocates through a layer over its own allocator
 //! (<https://www.sqlite.org/c3ref/mem_methods.html>), which counts only on a thread that runs a statement.
 //!
-//! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on every
-//! replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their hash table, the
-//! space for balancing a tree, and the part of a journal that is in memory. Short blocks are added to the same sum by what the
-//! statement's [programs](crate::frames) and its [temporary tables](crate::temporary) hold. All blocks
-//! draw on the host's [budget](telegraft_ports::memory).
+//! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on
+//! every replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their
+//! hash table, the space for balancing a tree, and the part of a journal that is in memory. Short blocks are added to
+//! the same sum by what the statement's [programs](crate::frames) and its [temporary tables](crate::temporary) hold.
+//! All blocks draw on the host's [budget](telegraft_ports::memory).
 
 use std::{
     cell::Cell,
@@ -23,7 +23,8 @@ use crate::{answer::sqlite_error, footprint::SHORT_BYTES_MAX, temporary};
 
 /// The memory of one statement, in bytes. Decides results.
 pub const STATEMENT_BYTES_MAX: u32 = 256 << 20;
-/// Bytes that are drawn on the host's budget at once. The first ones are free.
+/// Bytes that are reserved in the host's budget at once, so that few allocations touch that budget. A statement's first
+/// so many bytes need no reservation.
 const DRAWN_BYTES: i64 = 1 << 20;
 
 /// The bound of a statement.
@@ -38,7 +39,8 @@ pub(crate) struct Bound {
 /// How the short blocks of a statement's programs count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Programs {
-    /// Not by their programs: in a read, where all blocks count as they are allocated, and for the engine of the release e3f8f8e4.
+    /// Not by their programs: in a read, where all blocks count as they are allocated, and for the engine of the
+    /// release e3f8f8e4.
     Ignored,
     /// By their [estimate](crate::footprint) alone, for the engine of the release 0.5.0.
     Estimated,
@@ -57,7 +59,8 @@ impl Bound {
         self.bytes.is_none_or(|bytes| counted <= bytes.into())
     }
 
-    /// What a block of this size counts.
+    /// What a block of this size counts toward the bound when it is allocated. In a write, a short block counts nothing
+    /// here.
     fn of(self, block: i64) -> i64 {
         if self.task == Task::Read || block > SHORT_BYTES_MAX { block } else { 0 }
     }
@@ -76,8 +79,9 @@ pub(crate) enum Exceeded {
 #[derive(Clone, Copy)]
 struct Budget {
     bound: Bound,
-    /// Bytes that count toward the bound, and those of all blocks.
+    /// Bytes that count toward the bound.
     counted: i64,
+    /// Bytes of all blocks, which count toward the host's budget.
     all: i64,
     /// Bytes that are drawn on the host's budget.
     drawn: i64,
@@ -87,22 +91,26 @@ struct Budget {
 }
 
 impl Budget {
-    /// Whether a block may be replaced by one of another size. If not, it notes why.
+    /// Whether a block of `old` bytes may be replaced by one of `new` bytes. Reserves more of the host's budget if that
+    /// is needed. If the block may not be replaced, records which limit it exceeds.
     fn admits(&mut self, old: i64, new: i64) -> bool {
-        let more = self.bound.of(new) - self.bound.of(old);
-        let lacking = self.all + new - old - self.drawn - DRAWN_BYTES;
-        let exceeded = if more > 0 && !self.bound.admits(self.counted + more) {
+        let additional_bytes = self.bound.of(new) - self.bound.of(old);
+        let missing_bytes = self.all + new - old - self.drawn - DRAWN_BYTES;
+        let exceeded = if additional_bytes > 0 && !self.bound.admits(self.counted + additional_bytes) {
             Exceeded::Bound
-        } else if lacking <= 0 || new <= old {
+        } else if missing_bytes <= 0 || new <= old {
             return true;
-        } else if memory::grow((lacking + DRAWN_BYTES).unsigned_abs()) {
-            self.drawn += lacking + DRAWN_BYTES;
+        } else if memory::grow((missing_bytes + DRAWN_BYTES).unsigned_abs()) {
+            self.drawn += missing_bytes + DRAWN_BYTES;
             return true;
         } else {
             Exceeded::Host
         };
-        // A host that has refused must halt, whatever else happens to the statement.
-        self.exceeded = self.exceeded.filter(|earlier| *earlier == Exceeded::Host).or(Some(exceeded));
+        // A host that has refused memory must halt, whatever else happens to the statement, so that cause is never
+        // replaced.
+        if self.exceeded != Some(Exceeded::Host) {
+            self.exceeded = Some(exceeded);
+        }
         false
     }
 }
@@ -130,31 +138,31 @@ static SYSTEM: OnceLock<System> = OnceLock::new();
 )]
 pub fn enable_memory_budgets() {
     temporary::install(count_short);
-    let mut theirs = MaybeUninit::<sqlite3_mem_methods>::uninit();
-    // SAFETY: no other thread uses SQLite yet, and once it is initialized, it refuses both calls. The first one fills the
-    // structure if it succeeds, and the second one copies it. (<https://www.sqlite.org/c3ref/config.html>)
+    let mut original = MaybeUninit::<sqlite3_mem_methods>::uninit();
+    // SAFETY: no other thread uses SQLite yet, and once it is initialized, it refuses both calls. The first one fills
+    // the structure if it succeeds, and the second one copies it. (<https://www.sqlite.org/c3ref/config.html>)
     unsafe {
-        if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, theirs.as_mut_ptr()) != ffi::SQLITE_OK {
+        if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, original.as_mut_ptr()) != ffi::SQLITE_OK {
             return;
         }
-        let theirs = theirs.assume_init();
+        let original = original.assume_init();
         let system = || {
-            let malloc = theirs.xMalloc?;
-            let realloc = theirs.xRealloc?;
-            let free = theirs.xFree?;
-            let size = theirs.xSize?;
+            let malloc = original.xMalloc?;
+            let realloc = original.xRealloc?;
+            let free = original.xFree?;
+            let size = original.xSize?;
             SYSTEM.set(System { malloc, realloc, free, size }).ok()
         };
         if system().is_some() {
-            let ours =
-                sqlite3_mem_methods { xMalloc: Some(malloc), xRealloc: Some(realloc), xFree: Some(free), ..theirs };
-            ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours);
+            let counting =
+                sqlite3_mem_methods { xMalloc: Some(malloc), xRealloc: Some(realloc), xFree: Some(free), ..original };
+            ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const counting);
         }
     }
 }
 
-/// Calls `run`, which steps through a statement, with `reserved` bytes counted from the start. Also returns what it has exceeded;
-/// then its result does not count.
+/// Calls `run`, which steps through a statement, with `reserved` bytes counted from the start. Also returns what it has
+/// exceeded; then its result does not count.
 pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) -> (T, Option<Exceeded>) {
     /// Ends the budget, also in a panic.
     struct End;
@@ -173,8 +181,8 @@ pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) ->
     (result, BUDGET.get().and_then(|budget| budget.exceeded))
 }
 
-/// Calls `run`, which reads a few of SQLite's values, and fails afterwards if the budget is exceeded. Reading may allocate, and
-/// rusqlite panics if that is refused.
+/// Calls `run`, which reads a few of SQLite's values, and lets all its allocations succeed. Fails afterward if they
+/// have exceeded the budget. Reading a value may allocate, and rusqlite panics if that allocation is refused.
 pub(crate) fn unrefused<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
     let Some(before) = BUDGET.get() else { return run() };
     BUDGET.set(Some(Budget { refuses: false, ..before }));
@@ -189,6 +197,8 @@ pub(crate) fn unrefused<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlit
 pub(crate) struct Held(i64);
 
 impl Held {
+    /// Changes the amount. The memory exists already, so it counts even if it exceeds the budget, which then ends the
+    /// statement.
     pub(crate) fn set(&mut self, bytes: usize) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old = std::mem::replace(&mut self.0, bytes);
@@ -210,7 +220,10 @@ impl HeldShort {
     pub(crate) fn new(bytes: usize) -> Self {
         let counts =
             BUDGET.get().is_some_and(|budget| budget.bound.counts_programs() || budget.bound.task == Task::Read);
-        Self(i64::try_from(bytes).ok().filter(|bytes| counts && count_short(*bytes)).unwrap_or(0))
+        match i64::try_from(bytes) {
+            Ok(bytes) if counts && count_short(bytes) => Self(bytes),
+            _ => Self(0),
+        }
     }
 }
 
@@ -228,7 +241,8 @@ fn admits(old: i64, new: i64) -> bool {
     fits || !budget.refuses
 }
 
-/// Counts more or fewer bytes of short blocks toward the bound, unless that exceeds it.
+/// Adds bytes of short blocks to the count, or removes them if `more` is negative. Returns `false`, and adds nothing,
+/// if they would exceed the bound.
 pub(crate) fn count_short(more: i64) -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
     let fits = more <= 0 || budget.bound.admits(budget.counted + more);
@@ -241,6 +255,7 @@ pub(crate) fn count_short(more: i64) -> bool {
     fits
 }
 
+/// Records that a block of `old` bytes was replaced by one of `new` bytes. A size of 0 stands for no block.
 fn count(old: i64, new: i64) {
     if let Some(mut budget) = BUDGET.get() {
         budget.counted += budget.bound.of(new) - budget.bound.of(old);

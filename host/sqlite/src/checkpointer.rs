@@ -1,9 +1,10 @@
-//! [`Checkpointer`] keeps the write-ahead log (WAL) short while the writer hardly waits for the disk. A thread with a connection of
-//! its own copies most pages into the database file. The writer copies only those of its last transaction, and can then begin the
-//! WAL from its start: SQLite does that only in a transaction that began with all pages copied and no reader in the WAL.
+//! [`Checkpointer`] keeps the write-ahead log (WAL) short while the writer hardly waits for the disk. A thread with a
+//! connection of its own copies most pages into the database file. The writer copies only those of its last
+//! transaction, and can then begin the WAL from its start: SQLite does that only in a transaction that began with all
+//! pages copied and no reader in the WAL.
 //!
-//! That transaction should be small. The one that is open when the thread ends is as large as any, so a second thread copies it,
-//! and the writer is left with what it writes during that short time.
+//! That transaction should be small. The one that is open when the thread ends is as large as any, so a second thread
+//! copies it, and the writer is left with what it writes during that short time.
 //!
 //! The state changes after a commit of the writer:
 //!
@@ -20,9 +21,9 @@
 //!
 //! If no thread can be had, the writer goes on to finishing at [`Sizes::max`], and so copies all pages itself.
 //!
-//! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite syncs the
-//! database file before that. The writer runs a checkpoint only after it has joined the thread, so it never reports as durable
-//! what the thread has not synced, or has failed to sync.
+//! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite
+//! syncs the database file before that. The writer runs a checkpoint only after it has joined the thread, so it never
+//! reports as durable what the thread has not synced, or has failed to sync.
 
 use std::{
     mem,
@@ -45,8 +46,8 @@ use crate::{
 /// Number of further commits after which the writer copies its pages if the WAL has not begun from its start.
 const FINISHING_COMMITS: u32 = 32;
 
-/// Maximum number of threads of this process that copy pages. Each has three open files. Only half of them pause: the others end
-/// soon, so that further writers get a thread too.
+/// Maximum number of threads of this process that copy pages. Each has three open files. Only half of them pause: the
+/// others end soon, so that further writers get a thread too.
 const THREADS_MAX: usize = 4;
 
 /// Number of threads that copy pages.
@@ -61,16 +62,18 @@ pub(crate) type RunJob = fn(&Path, &Job) -> Copied;
 enum State {
     /// The WAL is short.
     Idle,
-    /// A thread copies pages, or has ended and waits for the next commit. It may follow an attempt that was blocked.
+    /// A thread copies pages, or has ended and waits for the next commit. The attempt is the previous one, if the WAL
+    /// has not begun from its start since then.
     Copying(Copier, Option<Attempt>),
     /// The writer copies the pages of each commit, until the WAL begins from its start.
     Finishing { attempt: Attempt, commits_left: u32 },
-    /// A reader needs an older state, as that of a snapshot does. The pages behind it are left to the next thread: if the read
-    /// ended now, the writer would have to copy all pages since it began.
+    /// A reader still needs an older state of the database, as a snapshot does, so the later pages cannot be copied.
+    /// They are left to the next thread. Otherwise the writer would have to copy all of them at once when the read
+    /// ends.
     Blocked(Attempt),
 }
 
-/// An attempt to empty the WAL, which has not begun from its start since.
+/// An attempt to empty the WAL. It is kept until the WAL begins from its start.
 #[derive(Clone, Copy)]
 struct Attempt {
     /// Number of pages in the WAL when the writer took over from the thread.
@@ -115,7 +118,8 @@ impl Checkpointer {
         Checkpointer { state: State::Idle, sizes, length, run_job, was_outrun: false }
     }
 
-    /// Takes the next step. Returns whether all pages are in the database file and synced, which makes all commits durable.
+    /// Advances the state after a commit. Returns whether all pages are in the database file and synced, which makes
+    /// all commits durable.
     ///
     /// # Errors
     ///
@@ -123,37 +127,38 @@ impl Checkpointer {
     pub(crate) fn after_commit(&mut self, conn: &Connection) -> Result<bool, MachineFault> {
         let pages = self.length.pages();
         if self.state.attempt().is_some_and(|attempt| pages <= attempt.pages) {
-            // The WAL has begun from its start.
+            // The WAL only grows otherwise, so it has begun from its start.
             match &mut self.state {
                 State::Copying(_, attempt) => *attempt = None,
                 state => *state = State::Idle,
             }
         }
-        let last = self.state.attempt();
-        let new = pages - last.map_or(0, |attempt| attempt.pages);
+        let last_attempt = self.state.attempt();
+        let new_pages = pages - last_attempt.map_or(0, |attempt| attempt.pages);
         match &self.state {
             State::Copying(copier, _) => {
                 // A thread that also has to copy the pages behind a long read gets more time.
-                let behind = last.map_or(0, |attempt| attempt.pages - attempt.copied);
-                let is_full = new >= self.sizes.max().max(behind / 2);
+                let uncopied_pages = last_attempt.map_or(0, |attempt| attempt.pages - attempt.copied);
+                let is_full = new_pages >= self.sizes.max().max(uncopied_pages / 2);
                 if copier.has_ended() || is_full {
                     let may_repeat = copier.is_first && !is_full;
-                    return self.take_over(conn, pages, new, may_repeat);
+                    return self.take_over(conn, pages, new_pages, may_repeat);
                 }
-                if new >= self.sizes.hurry() {
+                if new_pages >= self.sizes.hurry() {
                     copier.hurry();
                 }
             }
-            // One large transaction, such as a migration. If the writer copied its pages at once, the log's syncs would wait.
-            State::Idle if new >= self.sizes.max() => match self.start_copier(conn, 0) {
+            // One large transaction, such as a migration. If the writer copied its pages at once, the log's syncs would
+            // wait.
+            State::Idle if new_pages >= self.sizes.max() => match self.start_copier(conn, 0) {
                 Some(copier) => self.state = State::Copying(copier, Some(Attempt { pages, copied: 0 })),
-                None => return self.take_over(conn, pages, new, false),
+                None => return self.take_over(conn, pages, new_pages, false),
             },
-            _ if new >= self.sizes.max() => return self.take_over(conn, pages, new, false),
-            _ if new >= self.sizes.begin => {
-                self.state = match self.start_copier(conn, new) {
-                    Some(copier) => State::Copying(copier, last),
-                    None => last.map_or(State::Idle, State::Blocked),
+            _ if new_pages >= self.sizes.max() => return self.take_over(conn, pages, new_pages, false),
+            _ if new_pages >= self.sizes.begin => {
+                self.state = match self.start_copier(conn, new_pages) {
+                    Some(copier) => State::Copying(copier, last_attempt),
+                    None => last_attempt.map_or(State::Idle, State::Blocked),
                 };
             }
             &State::Finishing { attempt, commits_left } => return self.finish(conn, attempt.pages, commits_left - 1),
@@ -162,8 +167,8 @@ impl Checkpointer {
         Ok(false)
     }
 
-    /// Takes the next step toward an empty WAL while the writer is idle. Returns whether the WAL is empty, which makes all commits
-    /// durable. `conn` must not wait for locks.
+    /// Takes the next step toward an empty WAL while the writer is idle. Returns whether the WAL is empty, which makes
+    /// all commits durable. `conn` must not wait for locks.
     ///
     /// # Errors
     ///
@@ -193,17 +198,20 @@ impl Checkpointer {
         matches!(&self.state, State::Copying(copier, _) if copier.has_ended())
     }
 
-    /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.
+    /// Waits until no pages are being copied, because SQLite runs only one WAL checkpoint at a time. Returns the
+    /// thread's result, or `Ok(None)` if there was no thread.
     pub(crate) fn wait(&mut self) -> Copied {
-        let copier;
-        (self.state, copier) = mem::replace(&mut self.state, State::Idle).without_copier();
+        let (state, copier) = mem::replace(&mut self.state, State::Idle).without_copier();
+        self.state = state;
         copier.map_or(Ok(None), Copier::join)
     }
 
-    fn start_copier(&self, conn: &Connection, new: i64) -> Option<Copier> {
+    /// Starts a thread that copies pages; `None` if there are too many such threads, or if it cannot be started. The
+    /// WAL has grown by `new_pages` since the last attempt.
+    fn start_copier(&self, conn: &Connection, new_pages: i64) -> Option<Copier> {
         let path = PathBuf::from(conn.path()?);
         let slot = Slot::take()?;
-        let hurries = self.was_outrun || new >= self.sizes.hurry() || !slot.may_pause;
+        let hurries = self.was_outrun || new_pages >= self.sizes.hurry() || !slot.may_pause;
         let hurry = Arc::new(AtomicBool::new(hurries));
         let run_job = self.run_job;
         let job = Job { sizes: self.sizes, length: self.length.clone(), hurry: hurry.clone() };
@@ -217,26 +225,37 @@ impl Checkpointer {
         Some(Copier { thread: thread.ok()?, hurry, is_first: true })
     }
 
-    /// Has the writer continue where the thread ends, if there is one; or a second thread, if it `may_repeat` and much is left.
-    /// `new` of the WAL's `pages` came after the last attempt.
-    fn take_over(&mut self, conn: &Connection, pages: i64, new: i64, may_repeat: bool) -> Result<bool, MachineFault> {
+    /// Waits for the thread, if there is one, and decides who copies the remaining pages: a second thread if
+    /// `may_repeat` is set and many are left, and otherwise the writer. `new_pages` of the WAL's `pages` came after the
+    /// last attempt. Returns whether all commits are durable.
+    fn take_over(
+        &mut self,
+        conn: &Connection,
+        pages: i64,
+        new_pages: i64,
+        may_repeat: bool,
+    ) -> Result<bool, MachineFault> {
         let copied = self.wait()?;
-        self.was_outrun = new >= self.sizes.hurry();
-        let last = self.state.attempt();
-        if let Some(last) = last.filter(|last| copied == Some(last.copied)) {
-            self.state = State::Blocked(Attempt { pages, ..last });
+        self.was_outrun = new_pages >= self.sizes.hurry();
+        let last_attempt = self.state.attempt();
+        if let Some(last_attempt) = last_attempt
+            && copied == Some(last_attempt.copied)
+        {
+            // The thread got no further than the last attempt, so a reader is in the way.
+            self.state = State::Blocked(Attempt { pages, ..last_attempt });
         } else if may_repeat
             && copied.is_some_and(|copied| pages - copied > self.sizes.step())
-            && let Some(copier) = self.start_copier(conn, new)
+            && let Some(copier) = self.start_copier(conn, new_pages)
         {
-            self.state = State::Copying(Copier { is_first: false, ..copier }, last);
+            self.state = State::Copying(Copier { is_first: false, ..copier }, last_attempt);
         } else {
             return self.finish(conn, pages, FINISHING_COMMITS);
         }
         Ok(false)
     }
 
-    /// Copies the remaining pages on the writer's connection, for the attempt that began at `pages`.
+    /// Copies the remaining pages on the writer's connection, for the attempt that began at `pages`. Returns whether
+    /// all commits are durable.
     fn finish(&mut self, conn: &Connection, pages: i64, commits_left: u32) -> Result<bool, MachineFault> {
         let (busy, frames, copied) = checkpoint(conn, "PASSIVE")?;
         let attempt = Attempt { pages, copied };

@@ -1,8 +1,8 @@
-//! Copies a database without its free space, so that the copy has no byte of a deleted row: neither in free pages nor within
-//! pages. No statement can tell the copy from the original, by its results or by its charges.
+//! Copies a database without its free space, so that the copy has no byte of a deleted row: neither in free pages nor
+//! within pages. No statement can tell the copy from the original, by its results or by its charges.
 //!
-//! VACUUM INTO (<https://www.sqlite.org/lang_vacuum.html>) writes each record unchanged into new pages. This file adds what it
-//! lacks for that promise:
+//! VACUUM INTO (<https://www.sqlite.org/lang_vacuum.html>) writes each record unchanged into new pages. This file adds
+//! what it lacks for that promise:
 //!
 //! | VACUUM INTO | here |
 //! |---|---|
@@ -69,17 +69,19 @@ struct Definition {
 ///
 /// If a page cannot be read or written.
 pub fn compact(from: &Path, to: &Path, stop: &dyn Fn() -> bool) -> Result<Compacted, MachineFault> {
-    let mut ended = Ok(None);
+    let mut outcome = Ok(None);
     for _ in 0..ATTEMPTS_MAX {
-        if matches!(ended, Ok(None)) {
-            remove_database(to)?;
-            ended = on_large_stack(|| attempt(from, to, stop));
+        remove_database(to)?;
+        outcome = on_large_stack(|| attempt(from, to, stop));
+        let has_schema_changed = matches!(outcome, Ok(None));
+        if !has_schema_changed {
+            break;
         }
     }
-    if !matches!(ended, Ok(Some(Compacted::Done))) {
+    if !matches!(outcome, Ok(Some(Compacted::Done))) {
         remove_database(to)?;
     }
-    Ok(ended?.unwrap_or_else(|| Compacted::Impossible("its schema changes all the time".to_owned())))
+    Ok(outcome?.unwrap_or_else(|| Compacted::Impossible("its schema changes all the time".to_owned())))
 }
 
 /// Makes the copy. Returns `None` if the schema has changed before it began.
@@ -112,7 +114,7 @@ fn schema_version(conn: &Connection) -> rusqlite::Result<i32> {
 fn definitions(conn: &Connection) -> rusqlite::Result<(i32, Vec<Definition>)> {
     // A definition may have grown beyond the length that a guest may write in one statement.
     conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, i32::MAX)?;
-    // First, so that a change between the two is noticed like a later one.
+    // The version is read first, so that a change of the schema between the two reads is noticed like a later one.
     let version = schema_version(conn)?;
     let mut statement = conn.prepare("SELECT rowid, type, name, tbl_name, sql FROM sqlite_schema")?;
     let rows = statement.query_map([], |row| {
@@ -129,10 +131,12 @@ fn definitions(conn: &Connection) -> rusqlite::Result<(i32, Vec<Definition>)> {
 
 /// Runs VACUUM INTO. Returns whether all rows have kept their ids.
 fn vacuum(conn: &mut Connection, to: &Path, pace: &mut Pace<'_>) -> rusqlite::Result<bool> {
-    // The target inherits these. Without the last one, a page that is freed at once would never be written, and have no checksum.
+    // The target inherits these. Without the last one, a page that is freed at once would never be written, and have no
+    // checksum.
     conn.execute_batch("PRAGMA query_only = OFF; PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")?;
     conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
-    // The hook sees no row that is transferred.
+    // The update hook does not see rows that are transferred with their ids. So any row that it sees was inserted with
+    // a new id.
     let inserted = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&inserted);
     conn.update_hook(Some(move |_, _: &str, table: &str, _| {
@@ -149,12 +153,13 @@ fn define(copy: &Path, version: i32, definitions: &[Definition]) -> rusqlite::Re
     let database = Database::open_aside(copy)?;
     let conn = database.host();
     conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, i32::MAX)?;
-    // VACUUM raises it by one.
+    // VACUUM gives the copy the original's schema version plus one.
     if schema_version(conn)? != version.wrapping_add(1) {
         return Ok(false);
     }
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
     conn.execute_batch("PRAGMA synchronous = OFF; BEGIN")?;
+    // SQLite creates `sqlite_sequence` with the first AUTOINCREMENT table, and keeps it when that table is dropped.
     if definitions.iter().any(|definition| definition.name == "sqlite_sequence") {
         conn.execute_batch(
             "CREATE TABLE _telegraft_once(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE _telegraft_once",
@@ -208,6 +213,7 @@ impl Pace<'_> {
         result
     }
 
+    /// Pauses if a step is over. Returns whether the statement must be interrupted, and then records why.
     fn must_end(&mut self) -> bool {
         if (self.stop)() {
             self.ended = Some(Ok(()));

@@ -10,10 +10,10 @@
 //!
 //! # Encoding
 //!
-//! A row change is a tag (1 insert, 2 delete, 3 update), the table's name with its length, then for
-//! each side the row id and the values; a value is a tag (0 null, 1 integer, 2 real, 3 text, 4
-//! blob) and its bytes, preceded by their length for texts and blobs. Integers are little-endian.
-//! The guest's events, alarms, calls and changes of files ([`crate::outputs`]) follow in their order, with the tags 4 to 10.
+//! A row change is a tag (1 insert, 2 delete, 3 update), the table's name with its length, then for each side the row
+//! id and the values; a value is a tag (0 null, 1 integer, 2 real, 3 text, 4 blob) and its bytes, preceded by their
+//! length for texts and blobs. Integers are little-endian. The guest's events, alarms, calls and changes of files
+//! ([`crate::outputs`]) follow in their order, with the tags 4 to 10.
 //!
 //! # Logical bytes
 //!
@@ -113,6 +113,7 @@ struct EntryEffects {
     grown: i64,
     /// Maximum of `grown`.
     grown_max: i64,
+    /// Whether the entry has changed the schema.
     ddl: bool,
     /// Tables whose rows are not counted by the hook, but measured before and after DDL.
     measured: Vec<String>,
@@ -158,7 +159,8 @@ impl Effects {
         });
     }
 
-    /// Replaces all that lives as long as an entry. `outgrown` is apart from the rest, so that it is read without the lock.
+    /// Replaces all that lives as long as an entry. `outgrown` is kept outside the recorder, so that it can be read
+    /// without the lock.
     fn replace_entry(&self, new: impl FnOnce(&mut EntryEffects) -> EntryEffects) {
         self.outgrown.store(false, Relaxed);
         let entry = &mut self.recorder().entry;
@@ -187,7 +189,8 @@ impl Effects {
         Ok(())
     }
 
-    /// Whether the entry has last attached this file, or deleted it; `None` if it has done neither.
+    /// `Some(true)` if the entry's last change of this file has attached it, `Some(false)` if it has deleted it, and
+    /// `None` if the entry has done neither.
     pub(crate) fn is_attached(&self, id: &str) -> Option<bool> {
         self.recorder().entry.outputs.files.get(id).copied()
     }
@@ -195,7 +198,9 @@ impl Effects {
     /// Takes the entry's outputs; `None` if it has none. They stay a part of its digest.
     pub fn take_outputs(&self) -> Option<Outputs> {
         let entry = &mut self.recorder().entry;
-        if let Some(watched) = entry.watched.as_ref().filter(|_| entry.ddl) {
+        if entry.ddl
+            && let Some(watched) = &entry.watched
+        {
             // The hook does not see what DDL does to rows.
             entry.outputs.unlisted.extend(watched.iter().cloned());
         }
@@ -203,8 +208,8 @@ impl Effects {
         (!of_guest.is_empty() || !rows.is_empty() || !unlisted.is_empty()).then(|| std::mem::take(&mut entry.outputs))
     }
 
-    /// Removes the changes of a failed statement from the list. Unless it `is_undone` for certain, their tables count as
-    /// unlisted.
+    /// Removes the changes of a failed statement from the list of watched rows. Unless the statement `is_undone` for
+    /// certain, some of those changes may have stayed, so their tables count as changed in a way that is not listed.
     pub(crate) fn unlist(&self, before: &SoFar, is_undone: bool) {
         let outputs = &mut self.recorder().entry.outputs;
         if is_undone { outputs.rows.truncate(before.listed) } else { outputs.doubt_rows(before.listed) }
@@ -262,7 +267,8 @@ impl Effects {
         self.outgrown.store(grown > entry.grown_max.max(0), Relaxed);
     }
 
-    /// Takes the marks of the rows that were changed since the last call; `None` if that had not asked to collect them.
+    /// Takes the marks of the rows that were changed since the last call. `collects` says whether marks are collected
+    /// until the next call. Returns `None` if the last call had not asked for that.
     pub fn take_marks(&self, collects: bool) -> Option<Vec<Mark>> {
         std::mem::replace(&mut self.recorder().changed, collects.then(Changed::default)).map(Changed::into_marks)
     }
@@ -315,7 +321,8 @@ impl Effects {
         std::mem::take(&mut self.recorder().entry.offsets)
     }
 
-    /// Records a row change; called by the hook.
+    /// Records a row change, and returns what it costs. Called by the pre-update hook, also for the host's own rows,
+    /// which get marks but are not part of the digest.
     pub(crate) fn see(&self, table: &str, case: &PreUpdateCase) -> RowCost {
         let mut recorder = self.recorder();
         recorder.rows_seen += 1;
@@ -391,8 +398,8 @@ impl EntryEffects {
 
     fn saw_offset(&mut self, table: &str, offset: i64) {
         if offset > 0 {
-            let known = self.offsets.entry(table.to_ascii_lowercase()).or_default();
-            *known = offset.max(*known);
+            let longest = self.offsets.entry(table.to_ascii_lowercase()).or_default();
+            *longest = offset.max(*longest);
         }
     }
 
@@ -420,8 +427,8 @@ impl EntryEffects {
         };
         let offset = offsets::offset(new.bytes - new.last);
         self.saw_offset(table, offset);
-        // SQLite's own table: the hook is told of rows that a guest deletes there, but not of how
-        // they came into being.
+        // `sqlite_sequence` does not count: the hook reports the rows that a guest deletes there, but not those that
+        // SQLite inserts.
         if table != "sqlite_sequence" && !self.measured.iter().any(|measured| measured == table) {
             self.grow(grown, outgrown);
         }
@@ -433,6 +440,7 @@ impl EntryEffects {
         (bytes, offset)
     }
 
+    /// Moves a full buffer into the running hash, so that a large entry needs little memory.
     fn shorten_buffer(&mut self) {
         if self.buffer.len() >= BUFFER_BYTES {
             self.overflow.get_or_insert_with(Box::default).update(&self.buffer);
@@ -468,12 +476,14 @@ impl EntryEffects {
         row
     }
 
+    /// Encodes a number, and returns its logical bytes.
     fn number(&mut self, tag: u8, bytes: [u8; 8]) -> i64 {
         self.buffer.push(tag);
         self.buffer.extend_from_slice(&bytes);
         8
     }
 
+    /// Encodes a text or a blob, and returns its logical bytes.
     fn long(&mut self, tag: u8, bytes: &[u8]) -> i64 {
         self.buffer.push(tag);
         self.buffer.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
@@ -542,18 +552,18 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
             Err(error) => return Err(error),
         };
         count += 1;
-        let begun = bytes;
-        let mut value = 0;
+        let bytes_before_row = bytes;
+        let mut last_value_bytes = 0;
         bytes += 8;
         for column in 0..columns {
-            value = match row.get_ref(column)? {
+            last_value_bytes = match row.get_ref(column)? {
                 ValueRef::Null => 1,
                 ValueRef::Integer(_) | ValueRef::Real(_) => 8,
                 ValueRef::Text(b) | ValueRef::Blob(b) => i64::try_from(b.len()).unwrap_or(i64::MAX),
             };
-            bytes = bytes.saturating_add(value);
+            bytes = bytes.saturating_add(last_value_bytes);
         }
-        size.offset = size.offset.max(offsets::offset(bytes - begun - value));
+        size.offset = size.offset.max(offsets::offset(bytes - bytes_before_row - last_value_bytes));
         size.steps = count.saturating_add(bytes / BYTES_PER_STEP);
         if size.steps > steps_max {
             return Ok(size);

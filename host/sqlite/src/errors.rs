@@ -9,8 +9,8 @@ use telegraft_ports::{Advised, Cause, Ended, FaultKind, MachineFault, Root, caus
 
 use crate::{checksums, value::StoreError};
 
-/// Tells operators how to rebuild a host's data. Nothing is lost: the log stays as it is, and the old files are kept until the
-/// next snapshot.
+/// Tells operators how to rebuild a host's data. Nothing is lost: the log stays as it is, and the old files are kept
+/// until the next snapshot.
 pub const REBUILD: &str = "rebuild this host's copy of the data with `telegraft machine rebuild MACHINE --host ADDRESS`: it comes \
                            from a snapshot and the log, or from another host";
 
@@ -45,6 +45,7 @@ pub(crate) fn ends(cause: Cause) -> SqlEnd {
     SqlEnd::Ended(cause.into())
 }
 
+/// Ends the call because it has reached this limit.
 pub(crate) fn over(limit: Limit, max: u64) -> SqlEnd {
     ends(Cause::LimitReached { limit, max, actual: None })
 }
@@ -60,6 +61,7 @@ pub fn fault(doing: &str, error: SqlError) -> MachineFault {
     }
 }
 
+/// The kind of fault that an error of SQLite is, and what the operator should do about it, if that is known.
 fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
     const NO_SPACE: &str = "The disk is full: free some space";
     const NO_MEMORY: &str = "This host is out of memory: give it more, or let it run fewer reads at a time";
@@ -96,8 +98,8 @@ fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
 
 /// Whether this process cannot open another file. SQLite does not report this, so this function tries to open one.
 fn no_file_can_be_opened() -> bool {
-    let opened = File::open("/dev/null").err().and_then(|error| error.raw_os_error()).map(Errno::from_raw);
-    matches!(opened, Some(Errno::EMFILE | Errno::ENFILE))
+    let errno = File::open("/dev/null").err().and_then(|error| error.raw_os_error()).map(Errno::from_raw);
+    matches!(errno, Some(Errno::EMFILE | Errno::ENFILE))
 }
 
 /// The fault for a database that was lent and not returned, which is a defect of the code that borrowed it.

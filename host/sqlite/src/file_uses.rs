@@ -1,4 +1,5 @@
-//! A guest's use of [stored files](crate::stored_files). Its changes are outputs of the entry, which the call itself already sees.
+//! A guest's use of [stored files](crate::stored_files). Its changes are outputs of the entry, which the call itself
+//! already sees.
 
 use std::sync::Arc;
 
@@ -30,10 +31,11 @@ impl Database {
         self.policy.mode() == Mode::Read
     }
 
-    /// Returns a file if its state allows this use, and records a change. It costs no steps.
-    pub fn use_file(&mut self, id: &str, how: FileUse, is_read: bool) -> Result<Option<StoredFile>, Ended> {
-        let changes = matches!(how, FileUse::Attach | FileUse::Delete);
-        match how {
+    /// Returns a file if it exists and its state allows this use, and otherwise `None`. Attaching or deleting it
+    /// becomes an output of the entry. This costs no steps.
+    pub fn use_file(&mut self, id: &str, file_use: FileUse, is_read: bool) -> Result<Option<StoredFile>, Ended> {
+        let changes = matches!(file_use, FileUse::Attach | FileUse::Delete);
+        match file_use {
             FileUse::Link if !is_read => return Err(Cause::BadFileUse(BadFileUse::LinkInWrite).into()),
             // The writing connection never has a linker, so the read runs again on another one.
             FileUse::Link if self.is_in_short_read() => return Err(Cause::QueryCanceled.into()),
@@ -41,18 +43,19 @@ impl Database {
             _ => {}
         }
         let time_us = self.call.as_ref().map_or(0, |call| call.time_us);
-        let found = self.file(id)?.filter(|file| match file.state {
-            // A state from a backup may have an upload whose bytes are gone by now.
-            FileState::Uploaded if how == FileUse::Attach => time_us < file.time_us,
-            FileState::Uploaded => how != FileUse::Link,
-            FileState::Attached => how != FileUse::Attach,
+        let usable_file = self.file(id)?.filter(|file| match file.state {
+            // An upload can be attached only until it expires. A state from a backup may have an upload whose bytes are
+            // gone by now.
+            FileState::Uploaded if file_use == FileUse::Attach => time_us < file.time_us,
+            FileState::Uploaded => file_use != FileUse::Link,
+            FileState::Attached => file_use != FileUse::Attach,
             FileState::Reserved | FileState::Kept | FileState::Deleted => false,
         });
-        if changes && found.is_some() {
-            let output = Output::File { id: id.to_owned(), is_attached: how == FileUse::Attach };
+        if changes && usable_file.is_some() {
+            let output = Output::File { id: id.to_owned(), is_attached: file_use == FileUse::Attach };
             self.add(output).map_err(|_| Cause::BadFileUse(BadFileUse::TooMany))?;
         }
-        Ok(found)
+        Ok(usable_file)
     }
 
     /// Sets what makes the links of this connection, unless it has that already.
@@ -60,7 +63,8 @@ impl Database {
         self.linker.get_or_insert_with(|| Arc::clone(linker));
     }
 
-    /// The link to a file that [`Database::use_file`] has returned. Without a linker, as in tests and trials, it leads nowhere.
+    /// The link to a file that [`Database::use_file`] has returned. Without a linker, as in tests and trials, it leads
+    /// nowhere.
     pub fn link(&mut self, file: &StoredFile, is_download: bool) -> Option<String> {
         self.used.iter_mut().for_each(|used| used.add(LINKS, None));
         match &self.linker {
@@ -69,21 +73,22 @@ impl Database {
         }
     }
 
+    /// Reads a file's row as the running call sees it, with the call's own attachments and deletions applied.
     fn file(&mut self, id: &str) -> Result<Option<StoredFile>, MachineFault> {
         if id.len() > NAME_BYTES_MAX {
             return Ok(None);
         }
         let Self { conn, policy, schema, used, .. } = self;
         used.iter_mut().for_each(|used| used.add(FILES_TABLE, Some(ValueRef::Text(id.as_bytes()))));
-        let found = policy.as_host(|| {
+        let stored_row = policy.as_host(|| {
             let exists = schema.has_files.map_or_else(|| stored_files::has_tables(conn), Ok)?;
             if *schema.has_files.insert(exists) { stored_files::get(conn, id) } else { Ok(None) }
         });
-        let found = found.map_err(|error| fault("cannot read the row of a file", error))?;
+        let stored_row = stored_row.map_err(|error| fault("cannot read the row of a file", error))?;
         Ok(match self.effects().is_attached(id) {
-            Some(true) => found.map(|file| StoredFile { state: FileState::Attached, ..file }),
+            Some(true) => stored_row.map(|file| StoredFile { state: FileState::Attached, ..file }),
             Some(false) => None,
-            None => found,
+            None => stored_row,
         })
     }
 }

@@ -2,7 +2,8 @@
 
 use telegraft_ports::MachineFault;
 
-/// The unit in which changes are tracked and states are shared. A changed row costs one, and each takes 32 bytes in a state's list.
+/// The unit in which changes are tracked and states are shared. A changed row costs one, and each takes 32 bytes in a
+/// state's list.
 pub const CHUNK_BYTES: usize = 16 << 10;
 
 /// The content of a file, which never changes.

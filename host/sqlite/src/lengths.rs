@@ -1,6 +1,6 @@
-//! The longest value that can flow to each register of a program, so that one long value does not make a whole batch count as
-//! long in its [footprint](crate::footprint). Parameters and literals have known lengths, and so has what some functions make of
-//! them. All else may be long. Everything here decides results.
+//! The longest value that can flow to each register of a program, so that one long value does not make a whole batch
+//! count as long in its [footprint](crate::footprint). Parameters and literals have known lengths, and so has what some
+//! functions make of them. All else may be long. Everything here decides results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,8 @@ const NUMBER_BYTES: i64 = 64;
 /// Number of stretches through which a value is followed.
 const PASSES: usize = 4;
 
-/// How many times longer than all its arguments the result of a function can be, unless it is a number or a date.
+/// How many times longer than all its arguments together the result of a function can be. 0 means that the result is a
+/// number or a date, and `None` that no bound is known.
 fn growth(function: &str) -> Option<i64> {
     match function {
         "abs" | "date" | "datetime" | "instr" | "julianday" | "length" | "octet_length" | "random" | "round"
@@ -35,13 +36,15 @@ fn at(lengths: &[i64], place: c_int) -> i64 {
     usize::try_from(place).ok().and_then(|place| lengths.get(place)).copied().unwrap_or(UNKNOWN)
 }
 
-/// The first register that an instruction loads or fills, and their number. One that has any does not jump.
+/// The first register that an instruction loads or fills, and the number of such registers. An instruction that has any
+/// never jumps.
 fn targets(instruction: &Instruction) -> (c_int, c_int) {
     let is_literal = matches!(instruction.opcode, op::INTEGER | op::BLOB | op::STRING | op::STRING8);
     if is_literal { (instruction.operands[1], 1) } else { instruction.filled() }
 }
 
-/// The longest value that an instruction puts into the `nth` of its registers.
+/// The length of the longest value that an instruction puts into the `nth` of its registers; `None` if no bound is
+/// known. `register` returns the length of the value in another register.
 fn written(instruction: &Instruction, nth: c_int, register: impl Fn(c_int) -> i64, parameters: &[i64]) -> Option<i64> {
     let [p1, p2, _] = instruction.operands;
     Some(match instruction.opcode {
@@ -58,7 +61,8 @@ fn written(instruction: &Instruction, nth: c_int, register: impl Fn(c_int) -> i6
     })
 }
 
-/// The addresses at which *stretches* begin: instructions that can run only one after the other.
+/// The addresses at which *stretches* begin. A stretch is like a basic block: its instructions can run only one after
+/// the other.
 fn stretches(program: Program<'_>) -> BTreeSet<c_int> {
     let mut starts = BTreeSet::<c_int>::new();
     for (address, instruction) in (0_i32..).zip(program.instructions).filter(|(_, one)| targets(one).1 == 0) {
@@ -68,23 +72,27 @@ fn stretches(program: Program<'_>) -> BTreeSet<c_int> {
     starts
 }
 
-/// The lengths by register, for parameters of these lengths. A register has what its stretch has put there, or else the longest
-/// value that the pass before has found for it. So the result of each pass holds, in whatever order the stretches run.
+/// The length of the longest value of each register, if the statement's parameters have these lengths.
+///
+/// Within a stretch, a register has what that stretch has put there. Otherwise it has the longest value that the
+/// previous pass has found for it, which is unknown in the first pass. So each pass gives a valid bound, in whatever
+/// order the stretches run, and later passes only tighten it.
 pub(crate) fn of_registers(program: Program<'_>, parameters: &[i64]) -> Vec<i64> {
     let starts = stretches(program);
-    (0..PASSES).fold(Vec::new(), |before: Vec<i64>, _| {
+    (0..PASSES).fold(Vec::new(), |previous_pass: Vec<i64>, _| {
         let mut lengths = vec![NUMBER_BYTES; program.registers as usize + 1];
-        let mut recent = BTreeMap::<c_int, i64>::new();
+        let mut in_stretch = BTreeMap::<c_int, i64>::new();
         for (address, instruction) in (0..).zip(program.instructions) {
             if starts.contains::<c_int>(&address) {
-                recent.clear();
+                in_stretch.clear();
             }
             let (first, count) = targets(instruction);
             for nth in 0..count {
-                let register = |place: c_int| recent.get(&place).copied().unwrap_or_else(|| at(&before, place));
+                let register =
+                    |place: c_int| in_stretch.get(&place).copied().unwrap_or_else(|| at(&previous_pass, place));
                 let bytes = written(instruction, nth, register, parameters).unwrap_or(UNKNOWN);
                 let bytes = bytes.clamp(NUMBER_BYTES, UNKNOWN);
-                recent.insert(first + nth, bytes);
+                in_stretch.insert(first + nth, bytes);
                 if let Some(length) = lengths.get_mut((first + nth).unsigned_abs() as usize) {
                     *length = bytes.max(*length);
                 }

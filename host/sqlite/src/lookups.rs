@@ -1,8 +1,8 @@
 //! Finds the tables of which a statement certainly uses only the rows with some values.
 //!
-//! That holds for a table in the FROM of a SELECT whose WHERE is `column = value AND …`: other rows of it cannot be a part of any
-//! row that passes, whatever the joins are. A table counts only if that is so wherever the statement names it. In doubt it does
-//! not count. The statement must be one that SQLite has compiled.
+//! That holds for a table in the FROM of a SELECT whose WHERE is `column = value AND …`: other rows of it cannot be a
+//! part of any row that passes, whatever the joins are. A table counts only if that is so wherever the statement names
+//! it. In doubt it does not count. The statement must be one that SQLite has compiled.
 
 use std::collections::BTreeMap;
 
@@ -62,16 +62,21 @@ struct Finder {
     keys: BTreeMap<String, Vec<Key>>,
 }
 
-/// The keys by which a statement looks up rows, for those of `tables` that it uses in no other way. Ignores what views use.
+/// The keys by which a statement looks up rows, for those of `tables` that it uses in no other way. Ignores what views
+/// use.
 pub(crate) fn lookups(sql: &str, tables: &Tables) -> BTreeMap<String, Vec<Key>> {
     let mut finder = Finder::default();
     let names = names(sql);
     // A name after WITH may hide a table. `Part` drops `main.`, which may be an alias.
-    let parts = Part::all(sql).filter(|_| !names.contains("with") && !names.contains("main"));
-    if let Some(nodes) = parts.and_then(|parts| finder.read(&parts)) {
+    let is_ambiguous = names.contains("with") || names.contains("main");
+    if !is_ambiguous
+        && let Some(parts) = Part::all(sql)
+        && let Some(nodes) = finder.read(&parts)
+    {
         finder.visit(&nodes, tables);
     }
     let Finder { mut keys, mentions, .. } = finder;
+    // A table counts only if each of its mentions has a key. Any other mention may read all of its rows.
     keys.retain(|table, keys| mentions.get(table) == Some(&keys.len()));
     keys
 }
@@ -82,7 +87,9 @@ impl Finder {
         let mut nodes = Vec::new();
         let mut parts = parts.iter().peekable();
         while let Some(part) = parts.next() {
-            if let Some(name) = part.name().filter(|_| !parts.peek().is_some_and(|next| next.is_sign(b'.'))) {
+            // A name before a dot only qualifies a column, and reads no rows.
+            let is_qualifier = parts.peek().is_some_and(|next| next.is_sign(b'.'));
+            if !is_qualifier && let Some(name) = part.name() {
                 *self.mentions.entry(name).or_default() += 1;
             }
             nodes.push(match part {
@@ -111,6 +118,7 @@ impl Finder {
         Some(nodes)
     }
 
+    /// Collects the keys of each SELECT in these nodes, including those in parentheses.
     fn visit(&mut self, nodes: &[Node], tables: &Tables) {
         for select in nodes.split(|node| node.is_any(&["union", "except", "intersect"])) {
             for (table, key) in keys_of(select, tables).unwrap_or_default().into_values() {
@@ -125,9 +133,12 @@ impl Finder {
     }
 }
 
-/// The tables of one SELECT that have a key, by their places in its FROM.
+/// The tables of one SELECT that have a key, by their positions in its FROM. Returns `None` if the SELECT does not have
+/// a form for which keys are certain.
 fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&'n str, &'n Key)>> {
-    select.first().filter(|first| first.is_any(&["select"]))?;
+    if !select.first()?.is_any(&["select"]) {
+        return None;
+    }
     let from = select.windows(2).position(|pair| pair[1].is_any(&["from"]) && !pair[0].is_any(&["distinct"]))?;
     let rest = &select[from + 2..];
     let (from, rest) = rest.split_at(rest.iter().position(|node| node.is_any(&["where"]))?);
@@ -153,11 +164,13 @@ fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&
         ends
     };
     for (qualifier, column, key) in condition.split(ends_term).filter_map(equality) {
-        let named = sources.iter().enumerate().filter(|(_, (_, alias))| qualifier.is_none_or(|name| name == *alias));
-        let mut having =
-            named.filter_map(|(place, (table, _))| Some((place, *table, *tables.get(*table)?.get(column)?)));
-        if let Some((place, table, true)) = having.next() {
-            keys.entry(place).or_insert((table, key));
+        // The column belongs to the first table that has it, and gives a key only if it is an ordinary column.
+        let candidates =
+            sources.iter().enumerate().filter(|(_, (_, alias))| qualifier.is_none_or(|name| name == *alias));
+        let mut with_column =
+            candidates.filter_map(|(position, (table, _))| Some((position, *table, *tables.get(*table)?.get(column)?)));
+        if let Some((position, table, true)) = with_column.next() {
+            keys.entry(position).or_insert((table, key));
         }
     }
     Some(keys)

@@ -1,5 +1,5 @@
-//! *Marks* tell whether an entry may have changed the result of a read. The entry has those of the rows that it changed, and the
-//! read those of the rows that it may have used. If they share none, the result still holds.
+//! *Marks* tell whether an entry may have changed the result of a read. The entry has those of the rows that it
+//! changed, and the read those of the rows that it may have used. If they share none, the result still holds.
 //!
 //! | mark | an entry has it if it | a read has it if it |
 //! |---|---|---|
@@ -8,7 +8,7 @@
 //! | [`many`] | changes too many rows to list their values | has a mark of a value |
 //! | [`EVERYTHING`] | changes the schema, the module or the whole state | always |
 //!
-//! A mark is a hash. Two that are equal by accident only make a read run in vain.
+//! A mark is a hash. If two are equal by accident, a read only runs again without need.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -64,7 +64,8 @@ fn many(table: &str) -> Mark {
     hash(1, table, [].into_iter())
 }
 
-/// The part of a text that every collation and every conversion to a number looks at.
+/// A text up to its first NUL, without white space at either end. Texts that are equal under any collation, or that
+/// convert to the same number, may differ outside of this part.
 fn core(text: &[u8]) -> &[u8] {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let is_visible = |byte: &u8| !matches!(byte, b' ' | b'\t'..=b'\r');
@@ -78,9 +79,10 @@ fn integer(text: &[u8]) -> Option<i64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The mark of a value. If it [is a key](is_key), all values that are equal to it under any affinity and collation have the same.
+/// The mark of a value. If it [is a key](is_key), all values that are equal to it under any affinity and collation have
+/// the same.
 fn value(table: &str, value: ValueRef<'_>) -> Mark {
-    // The sum makes 0 of -0.
+    // Adding 0.0 turns -0.0 into 0.0, which SQL treats as equal.
     let number = |number: f64| hash(2, table, (number + 0.0).to_le_bytes().into_iter());
     match value {
         ValueRef::Null => many(table) ^ 1,
@@ -94,7 +96,8 @@ fn value(table: &str, value: ValueRef<'_>) -> Mark {
     }
 }
 
-/// Whether no comparison with this value rounds: that happens between texts and fractions.
+/// Whether a read may be marked by this value. A fraction, or a text that looks like one, may not: SQLite rounds when
+/// it converts between the two, so values that compare as equal could have different marks.
 fn is_key(value: ValueRef<'_>) -> bool {
     let may_be_number = |text: &[u8]| !text.is_empty() && text.iter().all(|byte| b"0123456789+-.eE".contains(byte));
     match value {
@@ -120,8 +123,8 @@ impl Changed {
             return;
         }
         // A virtual column cannot be read, and no read has a mark for one.
-        let mark = |found: rusqlite::Result<ValueRef<'_>>| match found {
-            Ok(found) => Some(value(name, found)),
+        let mark = |column: rusqlite::Result<ValueRef<'_>>| match column {
+            Ok(column) => Some(value(name, column)),
             Err(error) => (error.sqlite_error_code() == Some(rusqlite::ErrorCode::OutOfMemory)).then(|| many(name)),
         };
         if let PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } = case {
@@ -149,10 +152,15 @@ impl Used {
     /// Adds the rows of a table that have a value, or all of them.
     pub(crate) fn add(&mut self, name: &str, key: Option<ValueRef<'_>>) {
         self.tables.insert(table(name));
-        match key.filter(|key| is_key(*key)) {
-            _ if self.marks.len() > USED_MAX => {}
-            Some(key) => self.marks.extend([value(name, key), many(name)]),
-            None => drop(self.marks.insert(table(name))),
+        // Beyond the maximum, `into_marks` uses only the marks of the tables.
+        if self.marks.len() > USED_MAX {
+            return;
+        }
+        match key {
+            Some(key) if is_key(key) => self.marks.extend([value(name, key), many(name)]),
+            _ => {
+                self.marks.insert(table(name));
+            }
         }
     }
 

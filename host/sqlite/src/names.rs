@@ -18,7 +18,9 @@ pub(crate) fn reserved(name: &str) -> String {
     format!("{name} is reserved: names that begin with {RESERVED} are the host's")
 }
 
-/// The policy's text layer: why a statement's text is refused; `None` if it is allowed.
+/// Why a statement is refused for its text alone; `None` if it is allowed. The text may not contain the host's prefix
+/// or SQLite's anywhere, even in a literal or a comment. Both prefixes have an underscore, so only the underscores are
+/// looked at.
 pub(crate) fn refuse_text(sql: &str) -> Option<&'static str> {
     let bytes = sql.as_bytes();
     // The table of AUTOINCREMENT, and a function.

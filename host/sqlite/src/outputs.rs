@@ -1,5 +1,6 @@
-//! What an entry produces besides rows: the guest's events, alarms, calls and files, and the changes of watched tables. Owns
-//! their bounds. They are collected while the guest runs, and dropped with the entry's other effects; the machine stores them.
+//! What an entry produces besides rows: the guest's events, alarms, calls and files, and the changes of watched tables.
+//! Owns their bounds. They are collected while the guest runs, and dropped with the entry's other effects; the machine
+//! stores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +23,8 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of an alarm's payload, in bytes.
 const ALARM_BYTES_MAX: usize = 64 << 10;
 
-/// One call of a guest's imports `events`, `alarms`, `calls` and `files`; wit/machine.wit describes them. A call of a server or a machine
-/// is an encoded `telegraft.v1.OutgoingCall`, which has been checked.
+/// One call of a guest's imports `events`, `alarms`, `calls` and `files`; wit/machine.wit describes them. A call of a
+/// server or a machine is an encoded `telegraft.v1.OutgoingCall`, which has been checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are the parameters of these functions")]
 pub enum Output {
@@ -50,7 +51,8 @@ impl Output {
         }
     }
 
-    /// Appends the output to the encoded effects: the tag, the name and the bytes, each after its length, and the number.
+    /// Appends the output to the encoded effects: the tag, the name and the bytes, each after its length, and the
+    /// number.
     pub(crate) fn encode(&self, buffer: &mut Vec<u8>) {
         let (tag, name, bytes, number) = self.parts();
         buffer.push(tag);
@@ -131,8 +133,9 @@ impl Outputs {
         Ok(self.of_guest.push_mut(output))
     }
 
-    /// Lists a change of `bytes` bytes, if its table is among `watched`. With `sample`, only so many of each table are listed,
-    /// and the others leave the room to later tables.
+    /// Lists a row change of `bytes` bytes, if its table is among `watched`. A change that exceeds a bound makes its
+    /// table [unlisted](Outputs::unlisted). With `sample`, only so many changes of each table are listed, so that there
+    /// is room for the tables that are changed later.
     pub(crate) fn see(
         &mut self,
         watched: &[String],
@@ -168,7 +171,8 @@ impl Outputs {
         self.rows.push(ChangedRow { table: table.clone(), old, new });
     }
 
-    /// Gives up the changes after the first `kept`, of which it is not known whether they were undone.
+    /// Removes the changes after the first `kept` from the list, because it is not known whether they were undone.
+    /// Their tables become [unlisted](Outputs::unlisted).
     pub(crate) fn doubt_rows(&mut self, kept: usize) {
         let doubted = self.rows.drain(kept.min(self.rows.len())..);
         self.unlisted.extend(doubted.map(|row| row.table));

@@ -1,8 +1,10 @@
-//! Spreads the disk writes of a WAL checkpoint over time. A sync of all its pages at once would fill the disk's queue, and the
-//! syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`Paced`] puts a layer over the
-//! database file of one connection (<https://www.sqlite.org/c3ref/io_methods.html>), which syncs in steps and pauses.
+//! Spreads the disk writes of a WAL checkpoint over time. A sync of all its pages at once would fill the disk's queue,
+//! and the syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`Paced`] puts a
+//! layer over the database file of one connection (<https://www.sqlite.org/c3ref/io_methods.html>), which syncs in
+//! steps and pauses.
 //!
-//! Unlike [`Background`](crate::background::Background) work, this keeps its I/O priority, because a writer may come to wait for it.
+//! Unlike [`Background`](crate::background::Background) work, this keeps its I/O priority, because a writer may come to
+//! wait for it.
 
 #![allow(
     unsafe_code,
@@ -90,9 +92,9 @@ impl<'a> Paced<'a> {
     /// Paces a connection. Returns `None` if it has no file.
     pub(crate) fn new(conn: &'a Connection, pace: Pace) -> Option<Paced<'a>> {
         let mut file: *mut sqlite3_file = ptr::null_mut();
-        // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to its open
-        // file, which lives as long as the connection, and whose methods live forever. These do not look at the file's
-        // pointer to them, and `drop` restores it.
+        // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to its
+        // open file, which lives as long as the connection, and whose methods live forever. These do not look at the
+        // file's pointer to them, and `drop` restores it.
         // (<https://www.sqlite.org/c3ref/c_fcntl_begin_atomic_write.html#sqlitefcntlfilepointer>)
         unsafe {
             ffi::sqlite3_file_control(
@@ -123,7 +125,7 @@ impl<'a> Paced<'a> {
             .layer
             .below
             .xSync
-            .map_or(ffi::SQLITE_MISUSE, |syncs| unsafe { syncs(self.file, ffi::SQLITE_SYNC_NORMAL) });
+            .map_or(ffi::SQLITE_MISUSE, |sync_below| unsafe { sync_below(self.file, ffi::SQLITE_SYNC_NORMAL) });
         if code == ffi::SQLITE_OK { Ok(()) } else { Err(SqlError::SqliteFailure(ffi::Error::new(code), None)) }
     }
 }
@@ -142,13 +144,13 @@ unsafe extern "C" fn write(
     amount: c_int,
     offset: sqlite3_int64,
 ) -> c_int {
-    // SAFETY: SQLite finds this function only in a `Layer`, which lives as long as the file points to it. The arguments are
-    // SQLite's, passed on unchanged.
+    // SAFETY: SQLite finds this function only in a `Layer`, which lives as long as the file points to it. The arguments
+    // are SQLite's, passed on unchanged.
     unsafe {
         let Layer { below, pace, .. } = &*(*file).pMethods.cast::<Layer>();
-        let Some((writes, syncs)) = below.xWrite.zip(below.xSync) else { return ffi::SQLITE_IOERR_WRITE };
-        match writes(file, from, amount, offset) {
-            ffi::SQLITE_OK => pace.wrote(amount.into(), || syncs(file, ffi::SQLITE_SYNC_NORMAL)),
+        let Some((write_below, sync_below)) = below.xWrite.zip(below.xSync) else { return ffi::SQLITE_IOERR_WRITE };
+        match write_below(file, from, amount, offset) {
+            ffi::SQLITE_OK => pace.wrote(amount.into(), || sync_below(file, ffi::SQLITE_SYNC_NORMAL)),
             failed => failed,
         }
     }

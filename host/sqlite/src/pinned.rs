@@ -1,5 +1,5 @@
-//! [`Pinned`]: one commit of a database in WAL mode as an [`Image`], while others write. Nothing is copied. A read transaction
-//! keeps its pages from being overwritten, so the WAL grows meanwhile.
+//! [`Pinned`]: one commit of a database in WAL mode as an [`Image`], while others write. Nothing is copied. A read
+//! transaction keeps its pages from being overwritten, so the WAL grows meanwhile.
 //!
 //! SQLite has no call that reads a page. So this finds pages as SQLite does, by the WAL's index in shared memory
 //! (<https://www.sqlite.org/walformat.html>), and reads them through the connection's own files, which check them.
@@ -35,14 +35,15 @@ use crate::{
     watched::{Watched, chunks_of, tick},
 };
 
-/// Size of a region of the index. It begins with the page numbers of 4,096 frames, except that the first one has a header in
-/// place of 34 of them.
+/// Size of a region of the index. It begins with the page numbers of 4,096 frames, except that the first one has a
+/// header in place of 34 of them.
 const REGION_BYTES: usize = 32 << 10;
 const REGION_FRAMES: usize = 4_096;
 const HEADER_WORDS: usize = 34;
 /// The header begins with two copies of so many words, which each commit changes.
 const COMMIT_WORDS: usize = 12;
-/// The header's words with the number of committed frames, the salts, and the number of frames that are in the database file.
+/// The header's words with the number of committed frames, the salts, and the number of frames that are in the database
+/// file.
 const FRAMES_WORD: usize = 4;
 const SALTS_WORD: usize = 8;
 const COPIED_WORD: usize = 24;
@@ -84,7 +85,8 @@ impl Position {
     }
 }
 
-/// When a commit was pinned, in this process.
+/// When a commit was pinned, by this process' [clock of writes](crate::watched::tick), and where the commit is in the
+/// WAL. A later commit can be compared with it after the pin itself is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct Taken {
     time: u64,
@@ -95,7 +97,10 @@ impl Taken {
     /// About how many bytes of its file have changed since, without those in the WAL; `None` if that is unknown.
     #[must_use]
     pub fn changed_bytes(&self, file: &Watched) -> Option<u64> {
-        Some(file.written_since(self.time)?.into_iter().filter(|is| *is).count() as u64 * CHUNK_BYTES as u64)
+        Some(
+            file.written_since(self.time)?.into_iter().filter(|is_written| *is_written).count() as u64
+                * CHUNK_BYTES as u64,
+        )
     }
 }
 
@@ -121,18 +126,22 @@ impl Pinned {
         Pinned::new(file, reader, taken).map_err(not_pinned)
     }
 
-    /// Pins a commit again that was pinned when its process ended. No connection that can write may have been opened since.
-    /// Returns `None` if the WAL no longer has it.
+    /// Pins a commit again that was pinned when its process ended. No connection that can write may have been opened
+    /// since. Returns `None` if the WAL no longer has it.
     ///
     /// # Errors
     ///
     /// If the database cannot be read.
     pub fn again(file: &Arc<Watched>, position: Position) -> Result<Option<Pinned>, MachineFault> {
         let (mut reader, Taken { time, position: now }) = Reader::begin(file)?;
-        if now.is_copied || !(position.is_copied || (position.salts == now.salts && position.frames <= now.frames)) {
+        // The earlier commit can still be read if the database file has none of the later frames, and if the commit's
+        // own frames are either in that file or still in the same WAL.
+        let is_in_same_wal = position.salts == now.salts && position.frames <= now.frames;
+        if now.is_copied || !(position.is_copied || is_in_same_wal) {
             return Ok(None);
         }
-        // The transaction alone would let later commits into the database file.
+        // The read transaction is on the newest commit, so it alone would let checkpoints copy commits after
+        // `position`.
         reader.lock_file(ffi::SQLITE_SHM_LOCK).map_err(not_pinned)?;
         reader.locks_file = true;
         Pinned::new(file, reader, Taken { time, position }).map(Some).map_err(not_pinned)
@@ -141,7 +150,9 @@ impl Pinned {
     fn new(file: &Arc<Watched>, reader: Reader, taken: Taken) -> rusqlite::Result<Pinned> {
         let mut frames = BTreeMap::new();
         let mut region = reader.region(0)?;
-        for frame in 1..=if taken.position.is_copied { 0 } else { taken.position.frames } {
+        // If the database file has all frames, they may be overwritten, and none is needed.
+        let frames_to_read = if taken.position.is_copied { 0 } else { taken.position.frames };
+        for frame in 1..=frames_to_read {
             let word = frame as usize - 1 + HEADER_WORDS;
             if word.is_multiple_of(REGION_FRAMES) {
                 region = reader.region(word / REGION_FRAMES)?;
@@ -178,11 +189,14 @@ impl Pinned {
         &self.file
     }
 
-    /// For each chunk, whether it may differ from that of an earlier commit; `None` if that is unknown. A page that has changed
-    /// since then is in a later frame, or has been written to the database file.
+    /// For each chunk, whether it may differ from that of an earlier commit; `None` if that is unknown. A page that has
+    /// changed since then is in a later frame, or has been written to the database file.
     #[must_use]
     pub fn changed_since(&self, earlier: Taken) -> Option<Vec<bool>> {
-        let written = self.file.written_since(earlier.time).filter(|_| earlier.time <= self.taken.time)?;
+        let written = self.file.written_since(earlier.time)?;
+        if earlier.time > self.taken.time {
+            return None;
+        }
         let is_same_wal = earlier.position.salts == self.taken.position.salts;
         Some(self.with_frames(written, if is_same_wal { earlier.position.frames } else { 0 }))
     }
@@ -193,6 +207,7 @@ impl Pinned {
         self.with_frames((0..self.chunks()).map(|chunk| self.file.below(chunk).is_none()).collect(), 0)
     }
 
+    /// Adds to `changed` the chunks of all pages that have a frame after the frame `after`.
     fn with_frames(&self, mut changed: Vec<bool>, after: u32) -> Vec<bool> {
         changed.resize(self.chunks(), false);
         for (page, _) in self.frames.iter().filter(|(_, frame)| **frame > after) {
@@ -228,6 +243,8 @@ impl Pinned {
             Some(frame) => {
                 let before = u64::from(frame - 1) * (FRAME_HEAD_BYTES + page.len() as u64);
                 reader.read(ffi::SQLITE_FCNTL_JOURNAL_POINTER, WAL_HEAD_BYTES + before + FRAME_HEAD_BYTES, page)?;
+                // A page gets its checksum only when it is written to the database file, so one from the WAL has none
+                // yet.
                 if self.has_checksums {
                     checksums::seal_page(number, page);
                 }
@@ -255,8 +272,8 @@ impl Image for Pinned {
             let within = (offset % self.page_bytes as u64) as usize;
             self.read_page(reader, offset - within as u64, &mut page)
                 .map_err(|e| fault("cannot copy the database", e))?;
-            let part;
-            (part, to) = to.split_at_mut(to.len().min(self.page_bytes - within));
+            let (part, rest) = to.split_at_mut(to.len().min(self.page_bytes - within));
+            to = rest;
             part.copy_from_slice(&page[within..within + part.len()]);
             offset += part.len() as u64;
         }
@@ -286,6 +303,7 @@ fn check(code: Option<c_int>) -> rusqlite::Result<()> {
 /// A connection that cannot write, so closing it leaves the WAL as it is.
 struct Reader {
     database: Database,
+    /// Whether this holds [`FILE_READERS_LOCK`] in addition to the locks of its transaction.
     locks_file: bool,
 }
 
@@ -313,7 +331,9 @@ impl Reader {
         })
     }
 
-    /// Makes the transaction's first read. It sees the commit that the header names before and after; `None` if these differ.
+    /// Makes the transaction's first read, and returns the position of the commit that it sees. SQLite does not tell
+    /// that position, so the index' header is read before and after. Returns `None` if a commit has changed the header
+    /// meanwhile.
     fn position(&self) -> rusqlite::Result<Option<Position>> {
         // Only a database in WAL mode has this file open.
         self.file(ffi::SQLITE_FCNTL_JOURNAL_POINTER)?;
@@ -335,8 +355,8 @@ impl Reader {
     /// The database file or the WAL, with its methods.
     fn file(&self, which: c_int) -> rusqlite::Result<(*mut sqlite3_file, &sqlite3_io_methods)> {
         let mut file: *mut sqlite3_file = ptr::null_mut();
-        // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to a file that
-        // lives as long as the connection, and has methods if it is open.
+        // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to a
+        // file that lives as long as the connection, and has methods if it is open.
         unsafe {
             ffi::sqlite3_file_control(self.database.host().handle(), c"main".as_ptr(), which, (&raw mut file).cast());
             Ok((file, file.as_ref().and_then(|file| file.pMethods.as_ref()).ok_or(failure(ffi::SQLITE_CORRUPT))?))
@@ -348,7 +368,7 @@ impl Reader {
         // SAFETY: the file is passed to its own method, with a buffer of this length.
         let code = methods
             .xRead
-            .map(|reads| unsafe { reads(file, page.as_mut_ptr().cast(), page.len() as c_int, offset as i64) });
+            .map(|read_file| unsafe { read_file(file, page.as_mut_ptr().cast(), page.len() as c_int, offset as i64) });
         check(code.map(|code| if code == ffi::SQLITE_IOERR_SHORT_READ { ffi::SQLITE_CORRUPT } else { code }))
     }
 
@@ -356,7 +376,8 @@ impl Reader {
     fn region(&self, number: usize) -> rusqlite::Result<&[AtomicU32]> {
         let (file, methods) = self.file(ffi::SQLITE_FCNTL_FILE_POINTER)?;
         let mut start = ptr::null_mut();
-        // SAFETY: the file is passed to its own method. A region is aligned, and stays mapped until the connection is closed.
+        // SAFETY: the file is passed to its own method. A region is aligned, and stays mapped until the connection is
+        // closed.
         unsafe {
             check(methods.xShmMap.map(|maps| maps(file, number as c_int, REGION_BYTES as c_int, 0, &raw mut start)))?;
             if start.is_null() {

@@ -1,9 +1,12 @@
 //! The rows of text indexes whose words are written after the running statement.
 //!
-//! Each step of a statement pays for its longest value ([`crate::cost::reach`]), so an index's triggers would cost the number of a
-//! text's words times its length. In such a statement they get no keys. Their row is noted instead, with the words that it had at
-//! first. Ordinary statements with short values then write the difference to the words that it has in the end. That is right
-//! whether the statement has succeeded, was undone, or has begun again.
+//! Each step of a statement pays for the statement's longest value ([`crate::cost::reach`]). An index's triggers take
+//! steps for each word, so they would cost the number of a text's words times its length. Therefore, in a statement
+//! with a long value, the triggers get an empty list of words. The row is noted instead, with the words that it had
+//! before the statement.
+//!
+//! Afterward, ordinary statements with short values write the difference to the words that the row has then. That is
+//! right whether the statement has succeeded, was undone, or has begun again.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -43,17 +46,18 @@ impl Postponed {
         };
     }
 
-    /// Notes the row that was just added or removed with these words. Returns whether it has done so.
+    /// Notes the row that was just added or removed with these words. Returns `false` if the row is not noted, and its
+    /// trigger must write the words itself.
     pub(crate) fn note(&self, words: &str) -> bool {
-        let noted = &mut *self.0.lock();
-        let Some((row, is_new)) = noted.last.take() else { return false };
-        if let Entry::Vacant(place) = noted.rows.entry(row) {
-            if noted.bytes >= BYTES_MAX {
+        let postponed = &mut *self.0.lock();
+        let Some((row, is_new)) = postponed.last.take() else { return false };
+        if let Entry::Vacant(vacant) = postponed.rows.entry(row) {
+            if postponed.bytes >= BYTES_MAX {
                 return false;
             }
             let before = if is_new { "" } else { words };
-            noted.bytes += ROW_BYTES + place.key().0.len() + before.len();
-            place.insert(before.to_owned());
+            postponed.bytes += ROW_BYTES + vacant.key().0.len() + before.len();
+            vacant.insert(before.to_owned());
         }
         true
     }

@@ -1,9 +1,10 @@
-//! [`Room`]: the disk space that one database may take. The [layer](crate::checksums) under SQLite asks it before each write to
-//! the database file, to its write-ahead log (WAL), and to the temporary files of its writer. SQLite takes a refusal for a
-//! full disk.
+//! [`Room`]: the disk space that one database may take. The [layer](crate::checksums) under SQLite asks it before each
+//! write to the database file, to its write-ahead log (WAL), and to the temporary files of its writer. SQLite takes a
+//! refusal for a full disk.
 //!
-//! A transaction needs space twice: its pages go into the WAL, and a checkpoint later copies the new ones to the end of the
-//! database file. The WAL can only shrink after that. So a large transaction commits only if there is room for both.
+//! A transaction needs space twice: its pages go into the WAL, and a checkpoint later copies the new ones to the end of
+//! the database file. The WAL can only shrink after that. So a large transaction commits only if there is room for
+//! both.
 
 use std::{
     cell::RefCell,
@@ -36,7 +37,8 @@ pub struct SpaceLimit {
 }
 
 impl SpaceLimit {
-    /// Whether `bytes` are free. If the disk does not tell, the write will.
+    /// Whether `bytes` are free. If the free space cannot be determined, this allows the write, which then fails by
+    /// itself if the disk is full.
     fn has_free(&self, path: &Path, bytes: u64) -> bool {
         !(self.free_bytes)(path).is_ok_and(|free| free < bytes)
     }
@@ -56,8 +58,8 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// The free space that the transaction needs if the database file has `file_bytes` before it. Its temporary files are gone
-    /// when that file grows.
+    /// The free space that the transaction needs if the database file has `file_bytes` before it. Its temporary files
+    /// are gone when that file grows.
     #[must_use]
     pub fn needed_bytes(&self, file_bytes: u64) -> u64 {
         let growth = self.database_bytes.saturating_sub(file_bytes);
@@ -180,6 +182,8 @@ impl Room {
         {
             let mut needed_bytes = if is_large { limit.left_by_large } else { limit.left_by_small };
             if is_large_commit {
+                // The checkpoint will need room for the database file's growth. The temporary files are gone by then,
+                // so their space counts as free.
                 let growth = frame.database_bytes.saturating_sub(self.file_bytes());
                 needed_bytes = needed_bytes.saturating_add(growth.saturating_sub(usage.temporary_bytes));
             }
@@ -220,8 +224,9 @@ impl Room {
         usage.temporary_bytes = usage.temporary_bytes.saturating_sub(bytes);
     }
 
-    /// Returns whether a WAL checkpoint may write `bytes` at an offset of the database file. In a file with holes, every write
-    /// takes space. A checkpoint that cannot end is refused early, because it would take space and free none.
+    /// Returns whether a WAL checkpoint may write `bytes` at an offset of the database file. In a file with holes,
+    /// every write takes space. A checkpoint that cannot end is refused early, because it would take space and free
+    /// none.
     pub(crate) fn admits_page(&self, offset: u64, bytes: u64, has_holes: bool) -> bool {
         let mut usage = self.usage.lock();
         usage.unchecked_by_checkpoints += bytes;

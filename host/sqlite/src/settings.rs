@@ -1,5 +1,5 @@
-//! A guest's lookup of a setting, in the state that its call sees. The machine owns the table, and creates it with the first
-//! setting.
+//! A guest's lookup of a setting, in the state that its call sees. The machine owns the table, and creates it with the
+//! first setting.
 
 use rusqlite::{Connection, OptionalExtension as _};
 use telegraft_ports::MachineFault;
@@ -22,13 +22,13 @@ impl Database {
         const SQL: &str = "SELECT value FROM _telegraft_settings WHERE name = ?1 ORDER BY source DESC LIMIT 1";
         let Self { conn, policy, schema, used, .. } = self;
         used.iter_mut().for_each(|used| used.add(SETTINGS_TABLE, None));
-        let found = policy.as_host(|| {
+        let value = policy.as_host(|| {
             let exists = schema.has_settings.map_or_else(|| has_settings(conn), Ok)?;
             if !*schema.has_settings.insert(exists) {
                 return Ok(None);
             }
             conn.prepare_cached(SQL)?.query_row([name], |row| row.get(0)).optional()
         });
-        found.map_err(|error| fault("cannot read a setting", error))
+        value.map_err(|error| fault("cannot read a setting", error))
     }
 }

@@ -1,7 +1,8 @@
 //! The results of statements that several reads of one state share.
 //!
-//! SQL cannot ask who calls. So in one state, with one time and the same limits, a statement's rows follow from its text and its
-//! parameters, unless it draws random numbers. A read gets only the rows of a statement that it has asked for itself.
+//! SQL cannot ask who calls. So in one state, with one time and the same limits, a statement's rows follow from its
+//! text and its parameters, unless it draws random numbers. A read gets only the rows of a statement that it has asked
+//! for itself.
 
 use std::collections::HashMap;
 
@@ -74,23 +75,24 @@ impl Shared {
         Self { results: HashMap::new(), bytes: 0, held: HOST.part(Holder::Subscribers), hits: 0, steps: 0 }
     }
 
-    /// The result of a statement, for a call with so many steps left. Near its limit, only a run tells how the statement ends.
+    /// The result of a statement, for a call with so many steps left. Returns `None` if there is none, or if the call
+    /// is so near its limit that only a run can tell whether the statement succeeds.
     pub(crate) fn get(&mut self, key: &[u8], steps_left: i64) -> Option<&(Rows, Spent)> {
-        let is_affordable = |spent: &Spent| steps_left >= spent.steps_before.min(spent.steps.saturating_mul(2));
-        let found = self.results.get(key).filter(|(_, spent)| is_affordable(spent))?;
+        let is_affordable = |usage: &Spent| steps_left >= usage.steps_before.min(usage.steps.saturating_mul(2));
+        let result = self.results.get(key).filter(|(_, usage)| is_affordable(usage))?;
         self.hits += 1;
-        self.steps += found.1.steps.unsigned_abs();
-        Some(found)
+        self.steps += result.1.steps.unsigned_abs();
+        Some(result)
     }
 
     /// Keeps a result, if there is room.
-    pub(crate) fn keep(&mut self, key: Vec<u8>, rows: &Rows, spent: Spent) {
+    pub(crate) fn keep(&mut self, key: Vec<u8>, rows: &Rows, usage: Spent) {
         let names: usize = rows.columns.iter().map(|name| size_of::<String>() + name.len()).sum();
         let bytes =
             self.bytes + RESULT_BYTES + key.capacity() + names + rows.values.iter().map(bytes_of).sum::<usize>();
         if bytes <= BYTES_MAX && self.held.try_set(bytes as u64) {
             self.bytes = bytes;
-            self.results.insert(key, (rows.clone(), spent));
+            self.results.insert(key, (rows.clone(), usage));
         }
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Inner {
     entropy: (u64, u64),
     /// The entry's time in SQLite's format, after a function has needed it.
     now: Option<String>,
-    /// Number of the next block of the random stream. `left` is the rest of the previous block.
+    /// Number of the next block of the random stream. `rest` has the unused bytes of the previous block.
     block: u64,
     rest: Vec<u8>,
     /// A private connection that computes dates and calls SQLite's own functions. Opened when it is first needed.
@@ -85,8 +85,8 @@ impl EntrySource {
         inner.compute(sql, arguments).map_err(as_function_error)
     }
 
-    /// [`EntrySource::compute`] for a function whose answer may be much longer than its arguments: one of more than
-    /// `bytes_max` is the error that it is for SQLite's own.
+    /// Like [`EntrySource::compute`], for a function whose result may be much longer than its arguments. A result of
+    /// more than `bytes_max` bytes fails in the same way as it would in SQLite's own function.
     pub(crate) fn compute_within(
         &self,
         sql: &str,

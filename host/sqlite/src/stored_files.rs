@@ -1,5 +1,5 @@
-//! The rows of the files that users upload, and their totals. Machines and the store of native tests share this. The first upload
-//! creates the tables, so other machines have the file and the digests that they always had.
+//! The rows of the files that users upload, and their totals. Machines and the store of native tests share this. The
+//! first upload creates the tables, so other machines have the file and the digests that they always had.
 //!
 //! ```text
 //! Reserved ─▶ Uploaded ─▶ Attached ◀─▶ Kept
@@ -83,9 +83,9 @@ pub struct StoredFile {
 }
 
 impl StoredFile {
-    /// The file with the state that it gets from the entry with this index and time.
+    /// The file with the state that it gets from the entry with this index. `time_us` becomes [`StoredFile::time_us`].
     #[must_use]
-    pub fn moved(self, state: FileState, (index, time_us): (u64, u64)) -> Self {
+    pub fn moved(self, state: FileState, index: u64, time_us: u64) -> Self {
         Self { state, time_us, index, ..self }
     }
 
@@ -113,11 +113,17 @@ pub fn list_all(conn: &Connection, after: &str, limit: usize) -> Result<Vec<Stor
     select.query_map([after], file_of)?.take(limit).collect()
 }
 
-/// At most `limit` files of a state, by their times and ids, after the given ones.
-pub fn list(conn: &Connection, state: FileState, (time_us, id): (u64, &str), limit: usize) -> Result<Vec<StoredFile>> {
+/// At most `limit` files of a state, ordered by their times and ids, after the one with `after_time_us` and `after_id`.
+pub fn list(
+    conn: &Connection,
+    state: FileState,
+    after_time_us: u64,
+    after_id: &str,
+    limit: usize,
+) -> Result<Vec<StoredFile>> {
     let sql = "SELECT * FROM _telegraft_files WHERE state = ?1 AND (time_us, id) > (?2, ?3) ORDER BY time_us, id";
     let mut select = conn.prepare_cached(sql)?;
-    select.query_map(params![state as i64, ordered(time_us), id], file_of)?.take(limit).collect()
+    select.query_map(params![state as i64, ordered(after_time_us), after_id], file_of)?.take(limit).collect()
 }
 
 /// The number and the bytes of the files of a state.
@@ -148,15 +154,16 @@ pub fn remove(conn: &Connection, id: &str) -> Result<()> {
     count(conn, &file, u64::saturating_sub)
 }
 
-/// Stores the changes of files among the outputs of the entry with this index and time. `kept` are the entries whose earlier
-/// states a rollback can restore.
-pub fn store(conn: &Connection, outputs: &[Output], entry: (u64, u64), kept: &[u64]) -> Result<()> {
+/// Stores the changes of files among the outputs of the entry with this index and time. `kept` are the entries whose
+/// earlier states a rollback can restore.
+pub fn store(conn: &Connection, outputs: &[Output], index: u64, time_us: u64, kept: &[u64]) -> Result<()> {
     for output in outputs {
         let Output::File { id, is_attached } = output else { continue };
         let Some(file) = get(conn, id)? else { continue };
-        let mut file = file.moved(FileState::Kept, entry);
+        let mut file = file.moved(FileState::Kept, index, time_us);
         if *is_attached {
-            (file.state, file.attached_index) = (FileState::Attached, file.index);
+            file.state = FileState::Attached;
+            file.attached_index = file.index;
         } else if !file.was_attached_before(kept) {
             file.state = FileState::Deleted;
         }

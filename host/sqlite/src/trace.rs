@@ -1,5 +1,5 @@
-//! The trace of a guest's call, for people: its statements and its outputs. Owns how much of them is kept. A connection keeps a
-//! trace only on request, and nothing in it affects a result.
+//! The trace of a guest's call, for people: its statements and its outputs. Owns how much of them is kept. A connection
+//! keeps a trace only on request, and nothing in it affects a result.
 
 use std::collections::VecDeque;
 
@@ -64,7 +64,8 @@ impl Trace {
     /// Adds a statement that has ended with this number of changed rows. `result` is `None` if its rows were ignored.
     pub(crate) fn add(
         &mut self,
-        (sql, params): (&str, &[Value]),
+        sql: &str,
+        params: &[Value],
         ended: &Result<u64, SqlEnd>,
         result: Option<&Rows>,
         steps: u64,
@@ -149,7 +150,7 @@ mod tests {
         let large = vec![Value::Text("é".repeat(1_000)); 300];
         let result = Rows { columns: vec!["a".to_owned(); 10], values: large.clone() };
         for _ in 0..1_000 {
-            trace.add(("SELECT", &large), &Ok(0), Some(&result), 7);
+            trace.add("SELECT", &large, &Ok(0), Some(&result), 7);
         }
         assert!(trace.statements.iter().map(|statement| statement.number).eq((1..=100).chain(901..=1_000)));
         let last = trace.statements.back().unwrap();

@@ -1,5 +1,6 @@
-//! Copies the pages of the write-ahead log (WAL) into the database file: at once, or in passes at a [`Pace`] while a writer adds
-//! more. Owns the sizes that these checkpoints go by, and the order of their syncs. `checkpointer` decides when they run.
+//! Copies the pages of the write-ahead log (WAL) into the database file: at once, or in passes at a [`Pace`] while a
+//! writer adds more. Owns the sizes that these checkpoints go by, and the order of their syncs. `checkpointer` decides
+//! when they run.
 
 use std::{
     ffi::{c_char, c_int, c_void},
@@ -22,7 +23,8 @@ use crate::{
     pace::{Pace, Paced},
 };
 
-/// The usual growth of the WAL at which a checkpoint begins, in bytes. A page that several commits have changed is copied once.
+/// The usual growth of the WAL at which a checkpoint begins, in bytes. A page that several commits have changed is
+/// copied once.
 pub const CHECKPOINT_BYTES: u64 = 32 << 20;
 
 /// Size of a page with its header in the WAL.
@@ -37,7 +39,7 @@ const PASSES_MAX: u32 = 4;
 /// The sizes of checkpoints, as numbers of pages that the WAL has gained since the last one.
 #[derive(Clone, Copy)]
 pub(crate) struct Sizes {
-    /// A thread begins to copy.
+    /// At this size a thread begins to copy.
     pub begin: i64,
 }
 
@@ -47,12 +49,12 @@ impl Sizes {
         Sizes { begin: (i64::from(u32::try_from(checkpoint_bytes).unwrap_or(u32::MAX)) / FRAME_BYTES).max(1) }
     }
 
-    /// The writer waits until they are copied.
+    /// At this size the writer waits until the pages are copied.
     pub(crate) fn max(self) -> i64 {
         2 * self.begin
     }
 
-    /// The thread stops pausing, because the writer would soon have to wait.
+    /// At this size the thread stops pausing, because the writer would soon have to wait.
     pub(crate) fn hurry(self) -> i64 {
         self.max() - self.begin / 3
     }
@@ -97,22 +99,23 @@ unsafe extern "C" fn store_length(context: *mut c_void, _: *mut ffi::sqlite3, _:
 /// A checkpoint that runs beside the writer.
 pub(crate) struct Job {
     pub sizes: Sizes,
-    /// That of the writer.
+    /// The length of the WAL after the writer's last commit.
     pub length: Length,
     /// Set by the writer to end the pauses.
     pub hurry: Arc<AtomicBool>,
 }
 
 impl Job {
-    /// Copies pages until it has caught up with the writer. Returns how many of the WAL's pages are in the database file. All
-    /// of these are synced.
+    /// Copies pages until it has caught up with the writer. Returns how many of the WAL's pages are in the database
+    /// file. All of these are synced.
     pub(crate) fn run(&self, conn: &Connection) -> Result<i64, MachineFault> {
         let pace = Pace::new(self.sizes.step() * FRAME_BYTES, self.hurry.clone());
         let paced = Paced::new(conn, pace).ok_or_else(database_lost)?;
         self.catch_up(|| self.pass(&paced))
     }
 
-    /// Repeats `pass` while it leaves many pages, unless a read is in the way.
+    /// Repeats `pass` while it leaves many pages, and returns the result of the last one. Stops if a pass gets no
+    /// further than the one before, because a read is then in the way.
     fn catch_up(&self, mut pass: impl FnMut() -> Result<i64, MachineFault>) -> Result<i64, MachineFault> {
         let mut copied = pass()?;
         for _ in 1..PASSES_MAX {
@@ -127,9 +130,9 @@ impl Job {
         Ok(copied)
     }
 
-    /// Copies the pages that the WAL has now. SQLite syncs the WAL before it writes the first one, so the WAL repairs a database
-    /// file that a power loss leaves half written. It does not sync the database file if there was a commit meanwhile, so that
-    /// is done here. Returns how many of the WAL's pages are in the database file.
+    /// Copies the pages that the WAL has now. SQLite syncs the WAL before it writes the first one, so the WAL repairs a
+    /// database file that a power loss leaves half written. It does not sync the database file if there was a commit
+    /// meanwhile, so that is done here. Returns how many of the WAL's pages are in the database file.
     fn pass(&self, paced: &Paced<'_>) -> Result<i64, MachineFault> {
         // Closing this descriptor releases no locks: SQLite has none on the WAL.
         if let Some(wal) = paced.conn().path().map(|path| with_suffix(Path::new(path), "-wal"))
@@ -142,7 +145,8 @@ impl Job {
         Ok(copied)
     }
 
-    /// Writes the WAL to the disk in quarter steps, also what is committed meanwhile, so that its sync has little left to write.
+    /// Writes the WAL to the disk in quarter steps, also what is committed meanwhile, so that its sync has little left
+    /// to write.
     fn write_back(&self, wal: &File, pace: &Pace) -> io::Result<()> {
         // Whole pages of the system's cache, so that none is written twice.
         let bytes = u32::try_from(self.sizes.step() * FRAME_BYTES / 4).map_or(1 << 30, u32::next_power_of_two);
@@ -157,8 +161,9 @@ impl Job {
     }
 }
 
-/// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are in the
-/// database file. A disk without room blocks it as a long read does: the WAL keeps all commits, and a later one copies them.
+/// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are in
+/// the database file. A disk without room blocks it as a long read does: the WAL keeps all commits, and a later one
+/// copies them.
 pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
     match checkpoint_or_fail(conn, mode) {
         Err(fault) if fault.kind == FaultKind::NoSpace => {
@@ -169,8 +174,9 @@ pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i6
     }
 }
 
-/// Cuts off the end of the WAL's file that no commit needs, such as the pages of a transaction that was undone. SQLite would keep
-/// it for later ones. This needs no disk space, and no read is in its way. `conn` must be the only writer, and have no transaction.
+/// Cuts off the end of the WAL's file that no commit needs, such as the pages of a transaction that was undone. SQLite
+/// would keep it for later ones. This needs no disk space, and no read is in its way. `conn` must be the only writer,
+/// and have no transaction.
 pub(crate) fn cut_unused_end(conn: &Connection) -> Result<(), MachineFault> {
     /// Bytes before the first frame, and before the page in each frame.
     const HEAD_BYTES: i64 = 32;

@@ -1,7 +1,9 @@
-//! [`Watched`]: when this process has last written each chunk of a database file. The [layer](crate::checksums) under SQLite
-//! reports the writes. These come from WAL checkpoints, so a commit costs nothing here. Nothing of it outlives the process.
+//! [`Watched`]: when this process has last written each chunk of a database file. The [layer](crate::checksums) under
+//! SQLite reports the writes. These come from WAL checkpoints, so a commit costs nothing here. Nothing of it outlives
+//! the process.
 //!
-//! An *overlay* is a watched file that begins as one hole. The chunks that were never written are read from an [`Image`].
+//! An *overlay* is a watched file that begins as one hole. The chunks that were never written are read from an
+//! [`Image`].
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +28,7 @@ use crate::{
 
 /// The watched files, by the names that SQLite gives them.
 static ALL: Mutex<BTreeMap<PathBuf, Weak<Watched>>> = Mutex::new(BTreeMap::new());
-/// Orders writes and [ticks](tick). Never 0.
+/// A logical clock that orders writes and [ticks](tick). It is never 0, which stands for "never written".
 static CLOCK: AtomicU64 = AtomicU64::new(1);
 
 /// A time that is later than all writes so far.
@@ -126,7 +128,8 @@ impl Watched {
         let inode = fs::metadata(&self.path).map(|file| file.ino()).ok();
         let mut writes = self.writes.lock();
         if inode.is_none() || writes.inode != inode {
-            (writes.inode, writes.known_since) = (inode, tick());
+            writes.inode = inode;
+            writes.known_since = tick();
         }
     }
 
@@ -139,7 +142,8 @@ impl Watched {
         times[chunk] = CLOCK.load(SeqCst);
     }
 
-    /// The image that has a chunk in place of the file.
+    /// The image from which a chunk must be read, because this file is an overlay and the chunk was never written.
+    /// Otherwise `None`.
     pub(crate) fn below(&self, chunk: usize) -> Option<&dyn Image> {
         let is_unwritten = || self.writes.lock().times.get(chunk).is_none_or(|time| *time == 0);
         self.base.as_deref().filter(|base| chunk < base.chunks() && is_unwritten())
@@ -168,6 +172,6 @@ fn resolved(path: &Path) -> Result<PathBuf, MachineFault> {
     }
     let folder = path.parent().unwrap_or(path);
     let name = path.file_name().unwrap_or_default();
-    let found = path.canonicalize().or_else(|_| folder.canonicalize().map(|folder| folder.join(name)));
-    found.map_err(|e| file_fault("find", folder, e))
+    let canonical = path.canonicalize().or_else(|_| folder.canonicalize().map(|folder| folder.join(name)));
+    canonical.map_err(|e| file_fault("find", folder, e))
 }

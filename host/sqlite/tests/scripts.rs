@@ -28,7 +28,8 @@
 //! | `settings` | prints this crate's settings number |
 //! | `once` | runs the script only as written (see below), because it takes long |
 //!
-//! Within a statement `{ab*3}` stands for `ababab`, `{nul}` for the character NUL, and a line that ends with `\` continues.
+//! Within a statement `{ab*3}` stands for `ababab`, `{nul}` for the character NUL, and a line that ends with `\`
+//! continues.
 //!
 //! | tag | what it does |
 //! |---|---|
@@ -66,13 +67,13 @@ fn own_scripts() -> PathBuf {
 }
 
 fn scripts_of(folder: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut scripts = Vec::new();
     for entry in std::fs::read_dir(folder).expect("the folder is readable") {
         let path = entry.expect("the folder is readable").path();
-        if path.is_dir() { found.extend(scripts_of(&path)) } else { found.push(path) }
+        if path.is_dir() { scripts.extend(scripts_of(&path)) } else { scripts.push(path) }
     }
-    found.sort();
-    found
+    scripts.sort();
+    scripts
 }
 
 /// Runs the script in this way. Returns its output, and the runner with its final state.

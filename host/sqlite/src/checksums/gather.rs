@@ -1,8 +1,9 @@
-//! Joins the writes of a commit to the write-ahead log (WAL). SQLite makes two system calls for each page, which take about four
-//! times as long as writing many pages at once, and the machine applies nothing meanwhile.
+//! Joins the writes of a commit to the write-ahead log (WAL). SQLite makes two system calls for each page, which take
+//! about four times as long as writing many pages at once, and the machine applies nothing meanwhile.
 //!
-//! Gathering ends with the header of the commit's last frame. So the file has all bytes, and SQLite knows of each error, before
-//! it syncs the commit or shows it to readers. (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
+//! Gathering ends with the header of the commit's last frame. So the file has all bytes, and SQLite knows of each
+//! error, before it syncs the commit or shows it to readers.
+//! (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
 
 use std::{cell::Cell, ffi::c_int};
 
@@ -27,7 +28,8 @@ thread_local! {
     static GATHERED: Cell<Option<Gathered>> = const { Cell::new(None) };
 }
 
-/// Connections may be closed while their thread ends, when the variable is gone.
+/// Takes this thread's buffer; `None` if the thread does not commit. A connection may be closed while its thread ends,
+/// when the thread-local variable is gone already.
 fn take() -> Option<Gathered> {
     GATHERED.try_with(Cell::take).ok().flatten()
 }
@@ -59,8 +61,8 @@ impl Drop for Gathering {
 
 /// Writes what is gathered for a file, so that it can be read. Returns SQLite's code, as `to_file` does.
 ///
-/// The bytes of another file stay. When a dry run's commit fails, its rollback reads the live machine's WAL, which must not get
-/// them.
+/// The bytes of another file stay. When a dry run's commit fails, its rollback reads the live machine's WAL, which must
+/// not get them.
 pub(super) fn flush(file_address: usize, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
     let Some(mut gathered) = take() else { return SQLITE_OK };
     let code = if gathered.file_address == file_address { gathered.flush(to_file) } else { SQLITE_OK };
@@ -81,7 +83,8 @@ pub(super) fn write(file_address: usize, bytes: &[u8], offset: i64, to_file: imp
     }
     gathered.bytes.extend_from_slice(bytes);
     let code = match bytes.len() {
-        // Only the last frame has the database's size.
+        // Only the header of a commit's last frame has the database's size, in its second four bytes. The buffer is not
+        // put back, so that frame's page goes straight to the file.
         FRAME_HEAD_BYTES if !matches!(bytes, [_, _, _, _, 0, 0, 0, 0, ..]) => return gathered.flush(to_file),
         FRAME_HEAD_BYTES | PAGE_BYTES => SQLITE_OK,
         // Such as the file's header, which is synced next.

@@ -1,4 +1,5 @@
-//! What the checks of database files and of write-ahead logs share: the system's layer below them, and how they report damage.
+//! What the checks of database files and of write-ahead logs share: the system's layer below them, and how they report
+//! damage.
 
 use std::{cell::Cell, ffi::c_int, fmt, sync::OnceLock};
 
@@ -20,7 +21,8 @@ pub(super) struct System {
 
 pub(super) static SYSTEM: OnceLock<System> = OnceLock::new();
 
-/// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as two pointers.
+/// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as two
+/// pointers.
 ///
 /// # Safety
 ///

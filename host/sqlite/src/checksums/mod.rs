@@ -1,18 +1,19 @@
-//! A checksum in each page of a database file, so that a changed byte is an error and never a wrong row. SQLite has none of its
-//! own, but can leave some bytes at the end of each page unused (<https://www.sqlite.org/fileformat2.html#resbyte>). A layer over
-//! the system's files (<https://www.sqlite.org/vfs.html>) fills them when a page is written, and checks them when it is read.
+//! A checksum in each page of a database file, so that a changed byte is an error and never a wrong row. SQLite has
+//! none of its own, but can leave some bytes at the end of each page unused
+//! (<https://www.sqlite.org/fileformat2.html#resbyte>). A layer over the system's files
+//! (<https://www.sqlite.org/vfs.html>) fills them when a page is written, and checks them when it is read.
 //!
 //! | bytes of a page | what |
 //! |---|---|
 //! | 0 to 4,092 | SQLite's |
 //! | 4,092 to 4,096 | CRC-32C of the page's number (8 bytes, little-endian, from 1) and the bytes before; little-endian |
 //!
-//! A file has checksums if its header says that pages have 4,096 bytes, 4 of them reserved. Other files pass unchanged. The layer
-//! is the default of the process, so that no connection can write a page without its checksum. Pages in the write-ahead log
-//! are checked by `wal`. Neither results nor charges depend on the layout of pages.
+//! A file has checksums if its header says that pages have 4,096 bytes, 4 of them reserved. Other files pass unchanged.
+//! The layer is the default of the process, so that no connection can write a page without its checksum. Pages in the
+//! write-ahead log are checked by `wal`. Neither results nor charges depend on the layout of pages.
 //!
-//! The layer also reports the writes to a [`Watched`] file, refuses those for which that has no [room](crate::Room), and reads the
-//! holes of an overlay from its image.
+//! The layer also reports the writes to a [`Watched`] file, refuses those for which that has no [room](crate::Room),
+//! and reads the holes of an overlay from its image.
 
 #![allow(
     unsafe_code,
@@ -51,7 +52,7 @@ const SUM_BYTES: usize = 4;
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
-/// What the [`place`] of a database file has.
+/// What this layer keeps about an open database file, in the file's [`place`].
 struct Known {
     /// Whether its header was seen, and has room for checksums.
     has_checksums: bool,
@@ -75,25 +76,30 @@ pub fn seal(database: &mut [u8]) {
     }
 }
 
-/// Reads a whole database file that nothing writes, and returns the number of its first page that is missing or does not fit
-/// its checksum. Finds none in a file without checksums. Calls `pause` after every 256 KiB.
+/// Reads a whole database file that nothing writes, and returns the number of its first page that is missing or does
+/// not fit its checksum. Finds none in a file without checksums. Calls `pause` after every 256 KiB.
 ///
 /// # Errors
 ///
 /// If the file cannot be read, or is shorter than a page.
 pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result<Option<u64>> {
-    /// SQLite leaves out the page on which it takes its locks (<https://www.sqlite.org/fileformat2.html#the_lock_byte_page>).
+    /// SQLite leaves out the page on which it takes its locks
+    /// (<https://www.sqlite.org/fileformat2.html#the_lock_byte_page>).
     const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES as u64 + 1;
     let mut page = [0; PAGE_BYTES];
     file.read_exact(&mut page)?;
     if !says_checksums(&page) {
         return Ok(None);
     }
+    // The header has the number of pages at offset 28.
     let pages = page.get(28..).and_then(<[u8]>::first_chunk).map_or(0, |count| u32::from_be_bytes(*count));
     for number in 1..=u64::from(pages).max(1) {
-        match if number > 1 { file.read_exact(&mut page) } else { Ok(()) } {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(Some(number)),
-            read => read?,
+        // The first page has been read above.
+        if number > 1 {
+            match file.read_exact(&mut page) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(Some(number)),
+                read => read?,
+            }
         }
         if number != LOCK_PAGE && page.split_last_chunk().is_some_and(|(content, end)| sum(number, content) != *end) {
             return Ok(Some(number));
@@ -109,7 +115,7 @@ pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result
 #[must_use]
 pub fn says_checksums(header: &[u8]) -> bool {
     let Some(&[high, low, _, _, reserved]) = header.get(16..21) else { return false };
-    (usize::from(u16::from_be_bytes([high, low])), usize::from(reserved)) == (PAGE_BYTES, SUM_BYTES)
+    usize::from(u16::from_be_bytes([high, low])) == PAGE_BYTES && usize::from(reserved) == SUM_BYTES
 }
 
 /// Gives a page of 4,096 bytes the checksum that fits its bytes and its number, from 1.
@@ -119,7 +125,8 @@ pub fn seal_page(number: u64, page: &mut [u8]) {
     }
 }
 
-/// Has a database that is still empty created with checksums. Does nothing to others.
+/// Reserves room for a checksum in each page of a database that is still empty. Does nothing to a database that has
+/// pages.
 pub(crate) fn reserve(conn: &Connection) {
     let mut bytes = SUM_BYTES as c_int;
     // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite reads and writes one number.
@@ -141,14 +148,16 @@ pub(crate) fn query_of_new_file() -> String {
 /// Whether the pages of this connection's file have checksums.
 #[must_use]
 pub fn are_in(conn: &Connection) -> bool {
-    is_known_as(conn, |known| known.has_checksums)
+    is_known_as(conn, |file| file.has_checksums)
 }
 
 /// Whether this connection's writes would be reported to `watched`.
 pub(crate) fn is_watched_by(conn: &Connection, watched: &Arc<Watched>) -> bool {
-    is_known_as(conn, |known| known.watched.as_ref().is_some_and(|own| Arc::ptr_eq(own, watched)))
+    is_known_as(conn, |file| file.watched.as_ref().is_some_and(|own| Arc::ptr_eq(own, watched)))
 }
 
+/// Applies `test` to what this layer keeps about the connection's database file. Returns `false` if this layer has not
+/// opened it.
 fn is_known_as(conn: &Connection, test: impl FnOnce(&Known) -> bool) -> bool {
     let mut file: *mut sqlite3_file = ptr::null_mut();
     // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection. A file
@@ -160,31 +169,40 @@ fn is_known_as(conn: &Connection, test: impl FnOnce(&Known) -> bool) -> bool {
             ffi::SQLITE_FCNTL_FILE_POINTER,
             (&raw mut file).cast(),
         );
-        let theirs = file.as_ref().map(|file| file.pMethods);
-        METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.ours)) && test(&*place::<Known>(file))
+        let file_methods = file.as_ref().map(|file| file.pMethods);
+        METHODS.get().is_some_and(|methods| file_methods == Some(&raw const methods.ours))
+            && test(&*place::<Known>(file))
     }
 }
 
-/// Makes this layer the default for all connections that this process opens from now on. Opening a [`Database`](crate::Database)
-/// does that too. Returns SQLite's code.
+/// Makes this layer the default for all connections that this process opens from now on. Opening a
+/// [`Database`](crate::Database) does that too. Returns SQLite's code.
 pub fn register() -> c_int {
     static REGISTERED: OnceLock<c_int> = OnceLock::new();
-    // SAFETY: initializing more than once is allowed. The system's layer is never changed or freed, and is copied whole. The copy
-    // keeps the private data that the system's functions look for, and lives forever, as registration requires.
+    // SAFETY: initializing more than once is allowed. The system's layer is never changed or freed, and is copied
+    // whole. The copy keeps the private data that the system's functions look for, and lives forever, as registration
+    // requires.
     *REGISTERED.get_or_init(|| unsafe {
         let code = ffi::sqlite3_initialize();
         if code != ffi::SQLITE_OK {
             return code;
         }
-        let Some((system, opens)) = ffi::sqlite3_vfs_find(ptr::null()).as_ref().and_then(|vfs| Some((vfs, vfs.xOpen?)))
+        let Some((system, system_open)) =
+            ffi::sqlite3_vfs_find(ptr::null()).as_ref().and_then(|vfs| Some((vfs, vfs.xOpen?)))
         else {
             return ffi::SQLITE_NOTFOUND;
         };
         let file_bytes = (system.szOsFile.unsigned_abs() as usize).next_multiple_of(align_of::<Arc<wal::Sums>>());
-        SYSTEM.get_or_init(|| System { open: opens, file_bytes });
-        let room = (file_bytes + size_of::<Known>()) as c_int;
+        SYSTEM.get_or_init(|| System { open: system_open, file_bytes });
+        let layer_file_bytes = (file_bytes + size_of::<Known>()) as c_int;
         let name = c"telegraft-checksums".as_ptr();
-        let ours = sqlite3_vfs { szOsFile: room, zName: name, pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
+        let ours = sqlite3_vfs {
+            szOsFile: layer_file_bytes,
+            zName: name,
+            pNext: ptr::null_mut(),
+            xOpen: Some(open),
+            ..*system
+        };
         ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 1)
     })
 }
@@ -195,13 +213,13 @@ unsafe extern "C" fn open(
     name: sqlite3_filename,
     file: *mut sqlite3_file,
     flags: c_int,
-    opened: *mut c_int,
+    out_flags: *mut c_int,
 ) -> c_int {
-    let Some(System { open: opens, .. }) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
-    // SAFETY: the arguments are SQLite's, passed on unchanged. An open file has its methods, which live forever. What the system
-    // keeps about the file follows the pointer to them, and is not touched.
+    let Some(System { open: system_open, .. }) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
+    // SAFETY: the arguments are SQLite's, passed on unchanged. An open file has its methods, which live forever. What
+    // the system keeps about the file follows the pointer to them, and is not touched.
     unsafe {
-        let code = opens(vfs, name, file, flags, opened);
+        let code = system_open(vfs, name, file, flags, out_flags);
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_WAL != 0 {
             return wal::watch(name, file);
         }
@@ -214,7 +232,8 @@ unsafe extern "C" fn open(
         }
         let Some(system) = (*file).pMethods.as_ref() else { return ffi::SQLITE_CANTOPEN };
         let ours = sqlite3_io_methods {
-            // Version 3 adds `xFetch`. With it, `mmap_size` would let SQLite read pages past their checksums and past an overlay.
+            // Version 3 adds `xFetch`. With it, `mmap_size` would let SQLite read pages past their checksums and past
+            // an overlay.
             iVersion: system.iVersion.min(2),
             xRead: Some(read),
             xWrite: Some(write),
@@ -225,7 +244,8 @@ unsafe extern "C" fn open(
         };
         let methods = METHODS.get_or_init(|| Methods { system, ours });
         if !ptr::eq(methods.system, system) {
-            // The copy of the methods would not fit. SQLite closes the file.
+            // Our methods are a copy of the first set that was seen, and would be wrong for this file. SQLite closes
+            // the file.
             return ffi::SQLITE_CANTOPEN;
         }
         // The target of VACUUM INTO gets pages before its header.
@@ -238,8 +258,8 @@ unsafe extern "C" fn open(
     }
 }
 
-/// The number of the page that these bytes of a file are, if they are a whole page and the file has checksums. Learns that
-/// from the header.
+/// The number of the page, from 1, if these bytes at this offset are a whole page of a file with checksums; otherwise
+/// `None`. If the bytes are the file's header, this also learns from them whether the file has checksums.
 ///
 /// # Safety
 ///
@@ -253,11 +273,12 @@ unsafe fn page_of(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<
 }
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
-    let closes = METHODS.get().and_then(|methods| methods.system.xClose);
-    // SAFETY: `open` has written the value, and SQLite closes a file once. The argument is SQLite's, passed on unchanged.
+    let system_close = METHODS.get().and_then(|methods| methods.system.xClose);
+    // SAFETY: `open` has written the value, and SQLite closes a file once. The argument is SQLite's, passed on
+    // unchanged.
     unsafe {
-        let _known = place::<Known>(file).read();
-        closes.map_or(ffi::SQLITE_IOERR_CLOSE, |closes| closes(file))
+        let _database_file = place::<Known>(file).read();
+        system_close.map_or(ffi::SQLITE_IOERR_CLOSE, |system_close| system_close(file))
     }
 }
 
@@ -266,7 +287,9 @@ fn code_of(fault: &MachineFault) -> c_int {
     if fault.kind == FaultKind::Damaged { ffi::SQLITE_CORRUPT } else { ffi::SQLITE_IOERR_READ }
 }
 
-/// Records a write that is about to be made. In an overlay, first copies the rest of its chunk with `write`.
+/// Records a write that is about to be made, and returns SQLite's code. Refuses the write if the disk has no room for
+/// it. The first write to a chunk of an overlay copies that chunk from the image with `write`, because the whole chunk
+/// is then read from the file.
 fn before_write(watched: &Watched, offset: u64, bytes: usize, write: impl Fn(&[u8], i64) -> c_int) -> c_int {
     if !watched.room().admits_page(offset, bytes as u64, watched.base().is_some()) {
         return ffi::SQLITE_FULL;
@@ -287,19 +310,23 @@ fn before_write(watched: &Watched, offset: u64, bytes: usize, write: impl Fn(&[u
 
 /// Syncs as the system does.
 unsafe extern "C" fn sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
-    let Some(syncs) = METHODS.get().and_then(|methods| methods.system.xSync) else { return ffi::SQLITE_IOERR_FSYNC };
+    let Some(system_sync) = METHODS.get().and_then(|methods| methods.system.xSync) else {
+        return ffi::SQLITE_IOERR_FSYNC;
+    };
     let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { syncs(file, flags) }
+    unsafe { system_sync(file, flags) }
 }
 
-/// Reads as the system does, and checks a page. One that the file lacks is damaged too: SQLite would take it for zeros.
+/// Reads as the system does, or from an overlay's image, and checks a page. A page beyond the file's end counts as
+/// damaged too, because SQLite would take it for zeros.
 unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
-    let Some(reads) = METHODS.get().and_then(|methods| methods.system.xRead) else {
+    let Some(system_read) = METHODS.get().and_then(|methods| methods.system.xRead) else {
         return ffi::SQLITE_IOERR_READ;
     };
     let _wait = overdue::begin_for_database();
-    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
+    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read
+    // with zeros.
     let (code, bytes, number) = unsafe {
         let watched = (*place::<Known>(file)).watched.as_deref();
         let start = offset.unsigned_abs();
@@ -307,11 +334,11 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
             Some(base) => {
                 let length = usize::try_from(amount).unwrap_or(0);
                 to.cast::<u8>().write_bytes(0, length);
-                let within = base.bytes().saturating_sub(start).min(length as u64) as usize;
-                let read = base.read(start, slice::from_raw_parts_mut(to.cast(), within));
+                let image_bytes = base.bytes().saturating_sub(start).min(length as u64) as usize;
+                let read = base.read(start, slice::from_raw_parts_mut(to.cast(), image_bytes));
                 read.map_or_else(|fault| code_of(&fault), |()| ffi::SQLITE_OK)
             }
-            None => reads(file, to, amount, offset),
+            None => system_read(file, to, amount, offset),
         };
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
@@ -332,7 +359,7 @@ unsafe extern "C" fn write(
     amount: c_int,
     offset: sqlite3_int64,
 ) -> c_int {
-    let Some(writes) = METHODS.get().and_then(|methods| methods.system.xWrite) else {
+    let Some(system_write) = METHODS.get().and_then(|methods| methods.system.xWrite) else {
         return ffi::SQLITE_IOERR_WRITE;
     };
     let _wait = overdue::begin_for_database();
@@ -340,7 +367,7 @@ unsafe extern "C" fn write(
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
         let write = |bytes: &[u8], at| {
-            quota::code_of_write(file, writes(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
+            quota::code_of_write(file, system_write(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
         };
         if let Some(watched) = &(*place::<Known>(file)).watched {
             let code = before_write(watched, offset.unsigned_abs(), bytes.len(), write);
@@ -358,7 +385,8 @@ unsafe extern "C" fn write(
     }
 }
 
-/// What the system says about a file, but without reads of parts of pages: SQLite would read long values in that way, unchecked.
+/// The characteristics that the system reports for a file, but without the ability to read parts of pages. SQLite would
+/// read long values in that way, and no checksum can be checked on a part of a page.
 unsafe extern "C" fn characteristics(file: *mut sqlite3_file) -> c_int {
     let system = METHODS.get().and_then(|methods| methods.system.xDeviceCharacteristics);
     // SAFETY: the argument is SQLite's, passed on unchanged.

@@ -1,11 +1,12 @@
-//! Makes an exceeded disk quota a full disk. SQLite reports only `ENOSPC` as that, and `EDQUOT` as a failure of the disk, which
-//! would stop the host.
+//! Makes an exceeded disk quota a full disk. SQLite reports only `ENOSPC` as that, and `EDQUOT` as a failure of the
+//! disk, which would stop the host.
 
 use std::ffi::c_int;
 
 use rusqlite::ffi::{self, sqlite3_file};
 
-/// The code of a write that the system's layer has ended with `code`.
+/// The code to report for a write that the system's layer has ended with `code`: `SQLITE_FULL` if the quota was
+/// exceeded.
 ///
 /// # Safety
 ///

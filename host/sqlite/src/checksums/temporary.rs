@@ -1,5 +1,5 @@
-//! Reports the growth of a writer's temporary files to the [`Room`] of its database. They hold sorts, temporary tables, and the
-//! old pages with which an entry can be undone, so they can be as large as the data.
+//! Reports the growth of a writer's temporary files to the [`Room`] of its database. They hold sorts, temporary tables,
+//! and the old pages with which an entry can be undone, so they can be as large as the data.
 
 use std::{
     ffi::{CStr, OsStr, c_int, c_void},
@@ -30,7 +30,8 @@ struct TemporaryFile {
     bytes: u64,
 }
 
-/// Gives a temporary file that the system has just opened our methods. The system has one set for all files without locks.
+/// Gives a temporary file that the system has just opened our methods. The system has one set for all files without
+/// locks.
 ///
 /// # Safety
 ///
@@ -40,8 +41,8 @@ pub(super) unsafe fn watch(file: *mut sqlite3_file) {
     unsafe {
         let Some(system) = (*file).pMethods.as_ref() else { return };
         let ours = sqlite3_io_methods { xWrite: Some(write), xClose: Some(close), ..*system };
-        let (known, ours) = METHODS.get_or_init(|| (system, ours));
-        if ptr::eq(*known, system) {
+        let (first_seen, ours) = METHODS.get_or_init(|| (system, ours));
+        if ptr::eq(*first_seen, system) {
             place::<TemporaryFile>(file).write(TemporaryFile { room: Room::of_this_thread(), bytes: 0 });
             (*file).pMethods = ours;
         }
@@ -64,7 +65,9 @@ unsafe extern "C" fn write(
     amount: c_int,
     offset: sqlite3_int64,
 ) -> c_int {
-    let Some(writes) = METHODS.get().and_then(|(system, _)| system.xWrite) else { return ffi::SQLITE_IOERR_WRITE };
+    let Some(system_write) = METHODS.get().and_then(|(system, _)| system.xWrite) else {
+        return ffi::SQLITE_IOERR_WRITE;
+    };
     // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
     let temporary = unsafe { &mut *place::<TemporaryFile>(file) };
     let end = offset.unsigned_abs() + u64::from(amount.unsigned_abs());
@@ -74,7 +77,7 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { quota::code_of_write(file, writes(file, from, amount, offset)) }
+    unsafe { quota::code_of_write(file, system_write(file, from, amount, offset)) }
 }
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
@@ -83,7 +86,7 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     if let Some(room) = temporary.room {
         room.release_temporary(temporary.bytes);
     }
-    let closes = METHODS.get().and_then(|(system, _)| system.xClose);
+    let system_close = METHODS.get().and_then(|(system, _)| system.xClose);
     // SAFETY: the argument is SQLite's, passed on unchanged.
-    closes.map_or(ffi::SQLITE_IOERR_CLOSE, |closes| unsafe { closes(file) })
+    system_close.map_or(ffi::SQLITE_IOERR_CLOSE, |system_close| unsafe { system_close(file) })
 }

@@ -1,6 +1,6 @@
-//! Checksums of the pages in a write-ahead log (WAL). SQLite checks its own only when it recovers the file, and a changed page
-//! would not fit them. So these are kept in memory, as long as the process has the file open: 4 bytes for each frame.
-//! (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
+//! Checksums of the pages in a write-ahead log (WAL). SQLite checks its own only when it recovers the file, and a
+//! changed page would not fit them. So these are kept in memory, as long as the process has the file open: 4 bytes for
+//! each frame. (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
 
 use std::{
     collections::BTreeMap,
@@ -28,10 +28,11 @@ use crate::{room::Frame, watched::Watched};
 const HEAD_BYTES: usize = 32;
 const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_BYTES;
 
-/// What all connections know of one file.
+/// The checksums of one WAL file, which all connections to that file share.
 pub(super) struct Sums {
     /// Device and inode.
     id: (u64, u64),
+    /// By the frame's number, from 0. `None` for a frame that this process has neither written nor recovered.
     of_frames: Mutex<Vec<Option<NonZeroU32>>>,
     database: Weak<Watched>,
 }
@@ -52,8 +53,8 @@ fn page_in(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
     start.is_multiple_of(FRAME_BYTES).then_some((start / FRAME_BYTES, bytes.get(head..)?))
 }
 
-/// The frame whose header these bytes of the file are. A header begins with the number of its page, and with the number of the
-/// database's pages if the frame is a commit.
+/// The frame whose header these bytes of the file are. A header begins with the number of its page, and with the number
+/// of the database's pages if the frame is a commit.
 fn frame_of_header(bytes: &[u8], offset: i64) -> Option<Frame> {
     if bytes.len() != FRAME_HEAD_BYTES {
         return None;
@@ -79,13 +80,16 @@ impl Sums {
         all[frame] = Some(sum);
     }
 
+    /// Whether this page differs from the one that was recorded for the frame. A frame without a record counts as
+    /// sound.
     fn contradict(&self, frame: usize, page: &[u8]) -> bool {
-        let known = self.of_frames.lock().get(frame).copied().flatten();
-        known.is_some_and(|known| known != sum(page))
+        let recorded = self.of_frames.lock().get(frame).copied().flatten();
+        recorded.is_some_and(|recorded| recorded != sum(page))
     }
 }
 
-/// Gives a WAL that the system has just opened our methods. Returns SQLite's code; after an error, SQLite closes the file.
+/// Gives a WAL that the system has just opened our methods. Returns SQLite's code; after an error, SQLite closes the
+/// file.
 ///
 /// # Safety
 ///
@@ -94,8 +98,8 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
     // SAFETY: a WAL has a name, and an open file has methods, which live forever. `close` drops what is written here.
     unsafe {
         let name = CStr::from_ptr(name).to_bytes();
-        let found = fs::metadata(OsStr::from_bytes(name));
-        let (Ok(found), Some(system)) = (found, (*file).pMethods.as_ref()) else { return ffi::SQLITE_CANTOPEN };
+        let metadata = fs::metadata(OsStr::from_bytes(name));
+        let (Ok(metadata), Some(system)) = (metadata, (*file).pMethods.as_ref()) else { return ffi::SQLITE_CANTOPEN };
         let ours = sqlite3_io_methods {
             xRead: Some(read),
             xWrite: Some(write),
@@ -103,11 +107,11 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
             xClose: Some(close),
             ..*system
         };
-        let (known, ours) = METHODS.get_or_init(|| (system, ours));
-        if !ptr::eq(*known, system) {
+        let (first_seen, ours) = METHODS.get_or_init(|| (system, ours));
+        if !ptr::eq(*first_seen, system) {
             return ffi::SQLITE_CANTOPEN;
         }
-        let id = (found.dev(), found.ino());
+        let id = (metadata.dev(), metadata.ino());
         let database = name.strip_suffix(b"-wal").and_then(|name| Watched::named(Path::new(OsStr::from_bytes(name))));
         let database = database.as_ref().map(Arc::downgrade).unwrap_or_default();
         let new = || Arc::new(Sums { id, of_frames: Mutex::default(), database });
@@ -121,35 +125,38 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
     let sums = unsafe { place::<Arc<Sums>>(file).read() };
     let mut open = OPEN.lock();
+    // The last connection holds one reference, and the map the other.
     if Arc::strong_count(&sums) == 2 {
         open.remove(&sums.id);
     }
-    // In this order, so that the count is right for the next one.
+    // The reference is dropped under the lock, so that the next connection to close sees the right count.
     drop(sums);
     drop(open);
     // SAFETY: the argument is SQLite's, passed on unchanged.
     METHODS
         .get()
         .and_then(|(system, _)| system.xClose)
-        .map_or(ffi::SQLITE_IOERR_CLOSE, |closes| unsafe { closes(file) })
+        .map_or(ffi::SQLITE_IOERR_CLOSE, |system_close| unsafe { system_close(file) })
 }
 
 /// Syncs as the system does.
 unsafe extern "C" fn sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
-    let Some(syncs) = METHODS.get().and_then(|(system, _)| system.xSync) else { return ffi::SQLITE_IOERR_FSYNC };
+    let Some(system_sync) = METHODS.get().and_then(|(system, _)| system.xSync) else { return ffi::SQLITE_IOERR_FSYNC };
     let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { syncs(file, flags) }
+    unsafe { system_sync(file, flags) }
 }
 
-/// Reads as the system does, and checks a page. SQLite reads whole frames when it recovers the file, and checks these itself.
+/// Reads as the system does, and checks a page. SQLite reads whole frames when it recovers the file, and checks these
+/// itself.
 unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
-    let Some(reads) = METHODS.get().and_then(|(system, _)| system.xRead) else { return ffi::SQLITE_IOERR_READ };
+    let Some(system_read) = METHODS.get().and_then(|(system, _)| system.xRead) else { return ffi::SQLITE_IOERR_READ };
     let _wait = overdue::begin_for_database();
-    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
+    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read
+    // with zeros.
     let (code, bytes, sums) = unsafe {
         let flushed = gather::flush(file.addr(), |bytes, offset| write_now(file, bytes, offset));
-        let code = if flushed == ffi::SQLITE_OK { reads(file, to, amount, offset) } else { flushed };
+        let code = if flushed == ffi::SQLITE_OK { system_read(file, to, amount, offset) } else { flushed };
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
         }
@@ -194,8 +201,10 @@ unsafe extern "C" fn write(
 ///
 /// The file must be an open WAL.
 unsafe fn write_now(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> c_int {
-    let writes = METHODS.get().and_then(|(system, _)| system.xWrite);
-    let (Some(writes), Ok(amount)) = (writes, c_int::try_from(bytes.len())) else { return ffi::SQLITE_IOERR_WRITE };
+    let system_write = METHODS.get().and_then(|(system, _)| system.xWrite);
+    let (Some(system_write), Ok(amount)) = (system_write, c_int::try_from(bytes.len())) else {
+        return ffi::SQLITE_IOERR_WRITE;
+    };
     // SAFETY: the file is open, and the buffer has this length.
-    unsafe { quota::code_of_write(file, writes(file, bytes.as_ptr().cast(), amount, offset)) }
+    unsafe { quota::code_of_write(file, system_write(file, bytes.as_ptr().cast(), amount, offset)) }
 }

@@ -38,15 +38,15 @@ const CLAUSES: &[(&str, Clause)] = &[
 
 /// Splits the parts of a SELECT into items, at its keywords and commas. The first item belongs to `clause`.
 pub(super) fn items<'p>(parts: &[&'p Part<'p>], mut clause: Clause) -> Vec<(Clause, Vec<&'p Part<'p>>)> {
-    let mut found = Vec::new();
+    let mut clause_items = Vec::new();
     let mut item = Vec::new();
-    let mut reads = clause == Clause::Tables;
+    let mut has_seen_tables = clause == Clause::Tables;
     for part in parts {
         // The FROM in IS DISTINCT FROM does not begin a clause.
         let is_operator = part.is("from") && item.last().is_some_and(|last: &&Part<'_>| last.is("distinct"));
         let next = match CLAUSES.iter().find(|(word, _)| part.is(word)) {
             // In CREATE INDEX … ON, a table follows.
-            Some((_, Clause::On)) if !reads => Clause::Tables,
+            Some((_, Clause::On)) if !has_seen_tables => Clause::Tables,
             Some((_, next)) if !is_operator => *next,
             None if part.is_sign(b',') && clause == Clause::On => Clause::Tables,
             None if part.is_sign(b',') => clause,
@@ -55,31 +55,33 @@ pub(super) fn items<'p>(parts: &[&'p Part<'p>], mut clause: Clause) -> Vec<(Clau
                 continue;
             }
         };
-        add_item(clause, mem::take(&mut item), &mut found);
+        add_item(clause, mem::take(&mut item), &mut clause_items);
         clause = next;
-        reads |= clause == Clause::Tables;
+        has_seen_tables |= clause == Clause::Tables;
     }
-    add_item(clause, item, &mut found);
-    found
+    add_item(clause, item, &mut clause_items);
+    clause_items
 }
 
-fn add_item<'p>(clause: Clause, mut item: Vec<&'p Part<'p>>, found: &mut Vec<(Clause, Vec<&'p Part<'p>>)>) {
-    let begins = match clause {
+/// Adds an item to `clause_items`, without a keyword that only introduces it, such as DISTINCT. An empty item is left
+/// out.
+fn add_item<'p>(clause: Clause, mut item: Vec<&'p Part<'p>>, clause_items: &mut Vec<(Clause, Vec<&'p Part<'p>>)>) {
+    let leading_keywords = match clause {
         Clause::Columns => ["distinct", "all"].as_slice(),
         Clause::By => &["by"],
         _ => &[],
     };
-    if item.first().is_some_and(|part| part.is_any(begins)) {
+    if item.first().is_some_and(|part| part.is_any(leading_keywords)) {
         item.remove(0);
     }
     match item.first().and_then(|part| part.group()) {
         // Tables in parentheses.
         Some(inside) if clause == Clause::Tables && !is_query(&inside) => {
-            found.extend(items(&inside, Clause::Tables));
-            found.push((Clause::On, item.split_off(1)));
+            clause_items.extend(items(&inside, Clause::Tables));
+            clause_items.push((Clause::On, item.split_off(1)));
         }
         _ if item.is_empty() => (),
-        _ => found.push((clause, item)),
+        _ => clause_items.push((clause, item)),
     }
 }
 

@@ -88,6 +88,8 @@ impl Definitions {
         Ok(Definitions::of(&rows.collect::<rusqlite::Result<Vec<Definition>>>()?))
     }
 
+    /// Measures all definitions. Tables and their indexes come first, then each view after the views that it uses, and
+    /// triggers last, because each measurement includes those of the names in its text.
     fn of(all: &[Definition]) -> Definitions {
         let longest_token = all.iter().map(|definition| longest_token(&definition.sql)).max().unwrap_or_default();
         let mut schema = Definitions { longest_token, ..Definitions::default() };
@@ -133,6 +135,7 @@ impl Definitions {
         relation
     }
 
+    /// Records that a write to each table that `sql` refers to by a foreign key may reach `table`.
     fn add_references(&mut self, table: &str, sql: &str) {
         let mut tokens = Tokens::of(sql);
         while tokens.any(|token| token.is("references")) {
@@ -142,9 +145,10 @@ impl Definitions {
         }
     }
 
+    /// Records a trigger of `table`, and returns the work of compiling it.
     fn add_trigger(&mut self, table: &str, sql: &str) -> Work {
         let work = self.define(sql).work;
-        // That function tells `used` that the trigger searches.
+        // `LIFT` is a function and no table. It is listed so that `used` shows that the trigger runs a text search.
         let reaches: Vec<String> = names(sql).into_iter().filter(|name| self.has(name) || name == LIFT).collect();
         let fired = self.fired.entry(table.to_owned()).or_default();
         fired.triggers.add(work);
@@ -164,8 +168,8 @@ impl Definitions {
 
     /// The cost of compiling a statement, in steps, in addition to its text ([`of_text`]); `None` if it is too complex.
     pub(crate) fn steps(&mut self, sql: &str) -> Option<u64> {
-        if let Some(known) = self.known.get(sql) {
-            return Some(*known);
+        if let Some(cached) = self.known.get(sql) {
+            return Some(*cached);
         }
         let measured = steps(self.statement(sql))?;
         if of_text(sql) <= COMPILING_STEPS_CACHED_MAX {
@@ -186,15 +190,15 @@ impl Definitions {
         if self.fired.is_empty() || !may_write(sql) {
             return work;
         }
-        let within = names(sql);
-        let mut pending: Vec<&String> = within.iter().collect();
+        let statement_names = names(sql);
+        let mut pending: Vec<&String> = statement_names.iter().collect();
         let mut seen = BTreeSet::new();
         while let Some(name) = pending.pop() {
-            if let Some(fired) = self.fired.get(name)
+            if let Some(targets) = self.fired.get(name)
                 && seen.insert(name)
             {
-                work.add(fired.triggers);
-                pending.extend(fired.reaches.iter());
+                work.add(targets.triggers);
+                pending.extend(targets.reaches.iter());
             }
         }
         work
@@ -205,15 +209,18 @@ impl Definitions {
         self.schema.contains_key(name)
     }
 
-    /// The tables that a statement may use, itself or through views, triggers and foreign keys. Also has other names.
+    /// The tables that a statement may use, itself or through views, triggers and foreign keys. The result also has all
+    /// other names in these texts, such as those of columns and keywords.
     pub(crate) fn used(&self, sql: &str) -> BTreeSet<String> {
         let writes = may_write(sql);
         let mut pending: Vec<String> = names(sql).into_iter().collect();
         let mut used = BTreeSet::new();
         while let Some(name) = pending.pop() {
             if !used.contains(&name) {
-                let fired = self.fired.get(&name).filter(|_| writes).map(|fired| &fired.reaches);
-                pending.extend(fired.into_iter().chain(self.views.get(&name)).flatten().cloned());
+                // Triggers and foreign keys matter only if the statement writes.
+                let targets = if writes { self.fired.get(&name) } else { None };
+                let written_tables = targets.map(|targets| &targets.reaches);
+                pending.extend(written_tables.into_iter().chain(self.views.get(&name)).flatten().cloned());
                 used.insert(name);
             }
         }

@@ -1,9 +1,10 @@
 //! Bounds the length of the keys in a schema's indexes. A search in an index reads and compares several whole keys in
 //! one step of SQLite's virtual machine. So keys have a maximum length, however long the other columns' values are.
 //!
-//! A statement whose reach ([`super::reach`]) is no larger cannot make a longer key, because SQLite bounds the record that
-//! contains the key. For a statement with a larger reach, the pre-update hook checks the keys of each row. If the hook cannot
-//! compute a key, because the index is on an expression or on a virtual column, such a statement is refused.
+//! A statement whose reach ([`super::reach`]) is no larger cannot make a longer key, because SQLite bounds the record
+//! that contains the key. For a statement with a larger reach, the pre-update hook checks the keys of each row. If the
+//! hook cannot compute a key, because the index is on an expression or on a virtual column, such a statement is
+//! refused.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +60,8 @@ impl Keys {
             while let Some(row) = columns.next()? {
                 let index: String = row.get(0)?;
                 let column: i64 = row.get(1)?;
+                // SQLite reports -2 for an expression, and -1 for the row id. The hook's columns do not line up with
+                // these numbers in a table with a virtual column, so none of that table's keys are computed.
                 if has_virtual || column < -1 {
                     if table.untold.last() != Some(&index) {
                         table.untold.push(index);
@@ -90,15 +93,15 @@ impl Keys {
         columns: i32,
         value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
     ) -> u64 {
-        let Some(known) = self.tables.get(table) else { return 0 };
-        let of = |columns: &[usize]| {
+        let Some(table_keys) = self.tables.get(table) else { return 0 };
+        let key_bytes = |columns: &[usize]| {
             columns.iter().filter_map(|column| i32::try_from(*column).ok()).map(|i| bytes(value(i))).sum::<usize>()
         };
         // Keys that cannot be computed count as the longest allowed.
-        let untold = known.untold.len() * usize::try_from(KEY_BYTES_MAX).unwrap_or_default();
-        let told: usize = known.indexes.iter().map(|(_, columns)| of(columns)).sum();
-        let row: usize = if known.is_index { (0..columns).map(|i| bytes(value(i))).sum() } else { 0 };
-        (untold + told + row) as u64 / KEY_BYTES_PER_STEP
+        let opaque_bytes = table_keys.untold.len() * usize::try_from(KEY_BYTES_MAX).unwrap_or_default();
+        let computed_bytes: usize = table_keys.indexes.iter().map(|(_, columns)| key_bytes(columns)).sum();
+        let row_bytes: usize = if table_keys.is_index { (0..columns).map(|i| bytes(value(i))).sum() } else { 0 };
+        (opaque_bytes + computed_bytes + row_bytes) as u64 / KEY_BYTES_PER_STEP
     }
 
     /// The key because of which a row cannot be written; `None` if all its keys are short enough.
@@ -108,18 +111,19 @@ impl Keys {
         columns: i32,
         value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
     ) -> Option<LongKey> {
-        let known = self.tables.get(table)?;
+        let table_keys = self.tables.get(table)?;
         let name = || table.to_owned();
         let max = KEY_BYTES_MAX.unsigned_abs().into();
-        if let Some(index) = known.untold.first() {
+        if let Some(index) = table_keys.untold.first() {
             return Some(LongKey::Computed { table: name(), index: index.clone(), max });
         }
-        if known.is_index {
+        if table_keys.is_index {
             let row: usize = (0..columns).map(|i| bytes(value(i))).sum();
             return (!fits(row)).then(|| LongKey::Row { table: name(), bytes: row as u64, max });
         }
-        known.indexes.iter().find_map(|(index, of)| {
-            let key: usize = of.iter().filter_map(|column| i32::try_from(*column).ok()).map(|i| bytes(value(i))).sum();
+        table_keys.indexes.iter().find_map(|(index, key_columns)| {
+            let key: usize =
+                key_columns.iter().filter_map(|column| i32::try_from(*column).ok()).map(|i| bytes(value(i))).sum();
             (!fits(key)).then(|| LongKey::Index { index: index.clone(), table: name(), bytes: key as u64, max })
         })
     }

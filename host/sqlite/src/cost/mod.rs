@@ -1,5 +1,5 @@
-//! The cost of statements: their compilation, VM steps weighted by the reach of values and by the offset of columns, the
-//! work of functions, bytes of temporary files, and keys of indexes.
+//! The cost of statements: their compilation, VM steps weighted by the reach of values and by the offset of columns,
+//! the work of functions, bytes of temporary files, and keys of indexes.
 
 mod clauses;
 pub(crate) mod compiling;

@@ -6,8 +6,8 @@
 //! which is created when the first row needs it. Each step of a statement that may use such a table costs more. A table
 //! whose only long column is the last one has no offset.
 //!
-//! A text search takes dozens of steps for each row that it reads, so that charge would far exceed its work. Searches draw it from
-//! an [`allowance`] instead, which only bounds the time of a statement that does much besides searching.
+//! A text search takes dozens of steps for each row that it reads, so that charge would far exceed its work. Searches
+//! draw it from an [`allowance`] instead, which only bounds the time of a statement that does much besides searching.
 
 use std::collections::BTreeMap;
 

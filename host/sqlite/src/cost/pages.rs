@@ -1,8 +1,9 @@
 //! Keeps the layout of a table's pages out of the charge for ALTER TABLE.
 //!
-//! After ADD COLUMN on a table that is STRICT or has a CHECK, SQLite runs `PRAGMA quick_check` on it. That calls the progress
-//! handler once for each [`STEPS_PER_TICK`] pages of the table and its indexes (`checkProgress` in SQLite's `btree.c`), and a
-//! replica that was shrunk has fewer pages than the others. So these ticks are counted beforehand, and the meter skips as many.
+//! After ADD COLUMN on a table that is STRICT or has a CHECK, SQLite runs `PRAGMA quick_check` on it. That calls the
+//! progress handler once for each [`STEPS_PER_TICK`] pages of the table and its indexes (`checkProgress` in SQLite's
+//! `btree.c`), and a replica that was shrunk has fewer pages than the others. So these ticks are counted beforehand,
+//! and the meter skips as many.
 
 use rusqlite::Connection;
 

@@ -111,10 +111,10 @@ fn register() -> i32 {
         let Some(system) = system.as_ref() else {
             return ffi::SQLITE_NOTFOUND;
         };
-        let Some(opens) = system.xOpen else {
+        let Some(system_open) = system.xOpen else {
             return ffi::SQLITE_NOTFOUND;
         };
-        OPEN.get_or_init(|| opens);
+        OPEN.get_or_init(|| system_open);
         let ours = sqlite3_vfs { zName: NAME.as_ptr(), pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
         ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0)
     }
@@ -127,13 +127,13 @@ unsafe extern "C" fn open(
     name: sqlite3_filename,
     file: *mut sqlite3_file,
     flags: i32,
-    opened: *mut i32,
+    out_flags: *mut i32,
 ) -> i32 {
     let Some(system) = OPEN.get() else {
         return ffi::SQLITE_CANTOPEN;
     };
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    let code = unsafe { system(vfs, name, file, flags, opened) };
+    let code = unsafe { system(vfs, name, file, flags, out_flags) };
     if code != ffi::SQLITE_OK || flags & COUNTED == 0 {
         return code;
     }
@@ -141,19 +141,20 @@ unsafe extern "C" fn open(
     // and only the copy is changed. What the system keeps about the file follows the pointer to the
     // methods and is not touched.
     unsafe {
-        let Some((theirs, write_theirs)) = (*file).pMethods.as_ref().and_then(|theirs| Some((theirs, theirs.xWrite?)))
+        let Some((system_methods, system_write)) =
+            (*file).pMethods.as_ref().and_then(|system_methods| Some((system_methods, system_methods.xWrite?)))
         else {
             return ffi::SQLITE_CANTOPEN;
         };
-        let system = ptr::from_ref(theirs).addr();
+        let system = ptr::from_ref(system_methods).addr();
         let methods = METHODS.get_or_init(|| Methods {
             system,
-            write: write_theirs,
-            ours: sqlite3_io_methods { xWrite: Some(write), ..*theirs },
+            write: system_write,
+            ours: sqlite3_io_methods { xWrite: Some(write), ..*system_methods },
         });
         if methods.system != system {
-            // The copy of the methods would not fit.
-            if let Some(close) = theirs.xClose {
+            // Our methods are a copy of the first set that was seen, and would be wrong for this file.
+            if let Some(close) = system_methods.xClose {
                 close(file);
             }
             (*file).pMethods = ptr::null();

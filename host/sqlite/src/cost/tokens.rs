@@ -1,5 +1,6 @@
 //! Splits SQL text into words, quoted names, signs and parentheses, like SQLite's tokenizer, as far as the cost of
-//! compiling ([`super::compiling`]) and the check of definitions need it. Text that SQLite refuses may be split in any way.
+//! compiling ([`super::compiling`]) and the check of definitions need it. Text that SQLite refuses may be split in any
+//! way.
 
 use std::{borrow::Cow, mem};
 
@@ -58,32 +59,34 @@ pub(crate) enum Part<'s> {
 impl<'s> Part<'s> {
     /// The parts of a text; `None` if its parentheses are too deep.
     pub(crate) fn all(sql: &'s str) -> Option<Vec<Part<'s>>> {
-        let mut level = Vec::new();
-        let mut outer = Vec::new();
+        let mut current_group = Vec::new();
+        let mut enclosing_groups = Vec::new();
         for token in Tokens::of(sql) {
             match token {
-                Token::Sign(b'(') if outer.len() == LEVELS_MAX => return None,
-                Token::Sign(b'(') => outer.push(mem::take(&mut level)),
+                Token::Sign(b'(') if enclosing_groups.len() == LEVELS_MAX => return None,
+                Token::Sign(b'(') => enclosing_groups.push(mem::take(&mut current_group)),
                 Token::Sign(b')') => {
-                    if let Some(around) = outer.pop() {
-                        let inside = mem::replace(&mut level, around);
-                        level.push(Part::Group(inside));
+                    if let Some(enclosing) = enclosing_groups.pop() {
+                        let inside = mem::replace(&mut current_group, enclosing);
+                        current_group.push(Part::Group(inside));
                     }
                 }
                 // Drops the schema's name: there is only one.
                 Token::Sign(b'.')
-                    if level.last().is_some_and(|part: &Part<'_>| part.name().is_some_and(|name| name == "main")) =>
+                    if current_group
+                        .last()
+                        .is_some_and(|part: &Part<'_>| part.name().is_some_and(|name| name == "main")) =>
                 {
-                    level.pop();
+                    current_group.pop();
                 }
-                token => level.push(Part::Token(token)),
+                token => current_group.push(Part::Token(token)),
             }
         }
-        while let Some(around) = outer.pop() {
-            let inside = mem::replace(&mut level, around);
-            level.push(Part::Group(inside));
+        while let Some(enclosing) = enclosing_groups.pop() {
+            let inside = mem::replace(&mut current_group, enclosing);
+            current_group.push(Part::Group(inside));
         }
-        Some(level)
+        Some(current_group)
     }
 
     /// Whether the part is this keyword.

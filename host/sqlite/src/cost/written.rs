@@ -100,8 +100,8 @@ impl Columns {
 
     fn add(&mut self, name: &str, size: Size) {
         if size.bytes > 0 || size.levels > 0 {
-            let known = self.0.get(name).copied().unwrap_or_default();
-            self.0.insert(name.to_owned(), known.max(size));
+            let previous = self.0.get(name).copied().unwrap_or_default();
+            self.0.insert(name.to_owned(), previous.max(size));
         }
         if self.0.len() > COLUMNS_MAX {
             self.forget_names();
@@ -112,6 +112,8 @@ impl Columns {
         other.0.iter().for_each(|(name, size)| self.add(name, *size));
     }
 
+    /// Replaces all columns by one that any name may stand for, with the size of the longest. This can only raise the
+    /// cost.
     fn forget_names(&mut self) {
         self.0 = BTreeMap::from([(Columns::ANY.to_owned(), self.longest())]);
     }
@@ -120,6 +122,7 @@ impl Columns {
         self.0.values().copied().fold(Size::default(), Size::max)
     }
 
+    /// The size of the longest expression that this name may stand for.
     fn of(&self, name: &str) -> Size {
         if name.starts_with("column") || !name.bytes().all(in_word) {
             // SQLite may have chosen the name itself: `column1`, or the text of an expression.
@@ -168,10 +171,11 @@ impl Relation {
 /// Tables and views, by their names in lower case.
 pub(super) type Schema = BTreeMap<String, Arc<Relation>>;
 
-/// Measures a text. The work does not include the text's own bytes.
+/// Measures a text. The work does not include the text's own bytes. It is [`Work::ENDLESS`] if the text is too complex
+/// to measure.
 pub(super) fn read(sql: &str, schema: &Schema) -> Relation {
-    let endless = Relation { work: Work::ENDLESS, ..Relation::default() };
-    let Some(parts) = Part::all(sql) else { return endless };
+    let too_complex = Relation { work: Work::ENDLESS, ..Relation::default() };
+    let Some(parts) = Part::all(sql) else { return too_complex };
     let parts: Vec<&Part<'_>> = parts.iter().collect();
     let bytes = length(&parts);
     let mut reader = Reader {
@@ -184,11 +188,11 @@ pub(super) fn read(sql: &str, schema: &Schema) -> Relation {
         below: 0,
         left: bytes.saturating_add(sql.len() as u64).saturating_mul(READINGS_MAX),
     };
-    // A trigger has several statements.
+    // A trigger has several statements. The reader adds up the work of all, and the first one gives the columns.
     let statements = parts.split(|part| part.is_sign(b';')).map(|statement| reader.statement(statement));
     let relation = statements.reduce(|first, _| first).unwrap_or_default();
     if reader.left == 0 && bytes > 0 {
-        return endless;
+        return too_complex;
     }
     let Reader { mut work, width, .. } = reader;
     // SQLite compares each name with each column, and in a NATURAL JOIN the columns with each other.
@@ -211,7 +215,8 @@ struct Reader<'r> {
     /// Depth of the deepest expression below the current one: through a name in it, or in the tables of a subquery in
     /// it.
     below: u64,
-    /// Bytes of parts that may still be read.
+    /// Bytes of parts that may still be read. At 0 the text counts as too complex, which bounds the time of measuring
+    /// it.
     left: u64,
 }
 
@@ -230,19 +235,21 @@ struct Scope {
 }
 
 impl Scope {
-    /// The size of the expression that a name stands for.
+    /// The size of the expression that a name stands for. The first use of one of the SELECT's own columns is also
+    /// noted as free.
     fn name(&mut self, name: &str) -> Size {
-        let fresh = &mut self.fresh.0;
-        let moved = fresh.remove(name).or_else(|| fresh.remove(Columns::ANY)).unwrap_or_default();
-        self.moved = self.moved.saturating_add(moved.bytes);
+        let unused = &mut self.fresh.0;
+        let first_use = unused.remove(name).or_else(|| unused.remove(Columns::ANY)).unwrap_or_default();
+        self.moved = self.moved.saturating_add(first_use.bytes);
         self.seen.of(name)
     }
 }
 
 impl Reader<'_> {
+    /// Measures one statement, which may be a definition.
     fn statement(&mut self, parts: &[&Part<'_>]) -> Relation {
-        let begins = parts.first().is_some_and(|part| part.is("create"));
-        let creates = |what: &str| begins && parts.iter().take(3).any(|part| part.is(what));
+        let is_create = parts.first().is_some_and(|part| part.is("create"));
+        let creates = |what: &str| is_create && parts.iter().take(3).any(|part| part.is(what));
         match parts.iter().take_while(|part| !part.is("as")).find_map(|part| part.group()) {
             Some(definitions) if creates("table") => self.table(&definitions),
             Some(_) if creates("view") => self.query(parts).renamed(),
@@ -273,28 +280,28 @@ impl Reader<'_> {
 
     /// Measures a statement, or a query in parentheses.
     fn query(&mut self, parts: &[&Part<'_>]) -> Relation {
-        let begun = self.work;
+        let work_before = self.work;
         let mut parts = parts.to_vec();
         self.work.levels = 0;
         let with = parts.iter().position(|part| part.is("with"));
-        let outer = with.map(|with| self.with(&mut parts, with));
+        let outer_ctes = with.map(|with| self.with(&mut parts, with));
         let selects = parts.split(|part| part.is_any(&["union", "intersect", "except"]));
         let query = selects.map(|select| self.select(select)).reduce(Relation::union).unwrap_or_default();
-        self.ctes = outer.unwrap_or_else(|| mem::take(&mut self.ctes));
+        self.ctes = outer_ctes.unwrap_or_else(|| mem::take(&mut self.ctes));
         let work = Work {
-            bytes: self.work.bytes.saturating_sub(begun.bytes),
-            steps: self.work.steps.saturating_sub(begun.steps),
+            bytes: self.work.bytes.saturating_sub(work_before.bytes),
+            steps: self.work.steps.saturating_sub(work_before.steps),
             levels: self.work.levels,
         };
-        self.work.levels = work.levels.max(begun.levels);
+        self.work.levels = work.levels.max(work_before.levels);
         Relation { work, ..query }
     }
 
     /// Removes the CTEs, which begin at `with`, from a query, and measures them. Their work counts at each place that
     /// names them. Returns the CTEs that could be named before.
     fn with(&mut self, parts: &mut Vec<&Part<'_>>, with: usize) -> Schema {
-        let outer = self.ctes.clone();
-        self.left = self.left.saturating_sub(outer.len() as u64 * TOKEN_BYTES);
+        let outer_ctes = self.ctes.clone();
+        self.left = self.left.saturating_sub(outer_ctes.len() as u64 * TOKEN_BYTES);
         let mut end = with + 1 + usize::from(parts.get(with + 1).is_some_and(|part| part.is("recursive")));
         let mut ctes = BTreeMap::new();
         let mut uses = BTreeMap::new();
@@ -310,21 +317,22 @@ impl Reader<'_> {
             let Some(cte) = ctes.remove(name) else { continue };
             // In its own query, a recursive CTE stands for rows that were computed before.
             self.ctes.insert(name.to_owned(), Arc::default());
-            let begun = self.work;
+            let work_before = self.work;
             let relation = self.query(&cte.query);
-            self.work = begun;
+            self.work = work_before;
             self.ctes.insert(name.to_owned(), Arc::new(if cte.renames { relation.renamed() } else { relation }));
         }
-        outer
+        outer_ctes
     }
 
-    /// Measures one SELECT, or another statement.
+    /// Measures one SELECT, or another statement. Each clause is measured when the names that it can use are known:
+    /// first the tables, then the windows, then the list of columns, and then all other clauses.
     fn select(&mut self, parts: &[&Part<'_>]) -> Relation {
         let (windows, parts) = take_windows(parts);
         self.work.add(Work::of_steps(self.scope.seen.0.len() as u64 / SEEN_PER_STEP));
         let inner = Scope { seen: self.scope.seen.clone(), ..Scope::default() };
         let outer = mem::replace(&mut self.scope, inner);
-        let begun = self.work.bytes;
+        let bytes_before = self.work.bytes;
         let mut tables = Vec::new();
         let mut others = Vec::new();
         for (clause, mut item) in items(&parts, Clause::Other) {
@@ -336,14 +344,14 @@ impl Reader<'_> {
         let mut select = Relation { terms: 1, ..Relation::default() };
         let mut sources = Columns::default();
         let mut conditions = Conditions::default();
-        let mut of_tables = 0_u64;
+        let mut table_bytes = 0_u64;
         for table in &tables {
             sources.add_all(&table.columns);
             select.width = select.width.saturating_add(table.width);
             select.joined = select.joined.saturating_add(table.joined.max(1));
             select.terms = select.terms.saturating_mul(table.terms.max(1));
             conditions.add(table.work.bytes, table.branches);
-            of_tables = of_tables.saturating_add(table.work.bytes);
+            table_bytes = table_bytes.saturating_add(table.work.bytes);
         }
         self.scope.seen.add_all(&sources);
         self.scope.fresh = sources.clone();
@@ -351,11 +359,12 @@ impl Reader<'_> {
             let (size, _) = self.measure(&[group]);
             self.scope.seen.add(&name, size);
         }
-        let (lists, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|(clause, _)| *clause == Clause::Columns);
-        for (_, item) in &lists {
+        let (column_items, others): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|(clause, _)| *clause == Clause::Columns);
+        for (_, item) in &column_items {
             self.column(item, &sources, &mut select);
         }
-        self.width = self.width.saturating_add(select.width).saturating_add(lists.len() as u64);
+        self.width = self.width.saturating_add(select.width).saturating_add(column_items.len() as u64);
         // Names in the other clauses may also refer to the SELECT's own columns.
         self.scope.seen.add_all(&select.columns);
         for (clause, item) in &others {
@@ -370,10 +379,11 @@ impl Reader<'_> {
             }
         }
         self.write(conditions.copies());
-        self.work.bytes = self.work.bytes.saturating_sub(self.scope.moved).max(begun);
+        // The first use of each of the tables' columns is already a part of the table's text.
+        self.work.bytes = self.work.bytes.saturating_sub(self.scope.moved).max(bytes_before);
         // If a table combines SELECTs by UNION ALL, SQLite copies this SELECT, with its other tables, for each of them.
-        let own = self.work.bytes.saturating_sub(begun).saturating_sub(of_tables);
-        self.write(own.saturating_mul(select.terms - 1));
+        let own_bytes = self.work.bytes.saturating_sub(bytes_before).saturating_sub(table_bytes);
+        self.write(own_bytes.saturating_mul(select.terms - 1));
         for table in &tables {
             self.write(table.work.bytes.saturating_mul(select.terms / table.terms.max(1) - 1));
         }
@@ -403,8 +413,8 @@ impl Reader<'_> {
 
     /// Adds the table, view or CTE that a name may stand for.
     fn table_named(&mut self, name: &str, tables: &mut Vec<Arc<Relation>>) {
-        let known = [self.ctes.get(name), self.schema.get(name)];
-        for table in known.into_iter().flatten() {
+        let candidates = [self.ctes.get(name), self.schema.get(name)];
+        for table in candidates.into_iter().flatten() {
             self.work.add(table.work);
             self.below = self.below.max(table.work.levels);
             tables.push(Arc::clone(table));
@@ -430,20 +440,22 @@ impl Reader<'_> {
         select.columns.add(&name.unwrap_or_default(), size);
     }
 
+    /// Adds bytes to the expanded text.
     fn write(&mut self, bytes: u64) {
         self.work.bytes = self.work.bytes.saturating_add(bytes);
     }
 
     /// The size of an expression, and the number of its branches.
     fn measure(&mut self, parts: &[&Part<'_>]) -> (Size, u64) {
-        let begun = self.work.bytes;
-        let tokens = self.tokens;
-        let around = mem::take(&mut self.below);
+        let bytes_before = self.work.bytes;
+        let tokens_before = self.tokens;
+        let outer_levels = mem::take(&mut self.below);
         let branches = self.expression(parts);
         // Each level of the expression itself has a token, and a plain name has no levels.
-        let own = (self.tokens - tokens).saturating_sub(1).min(LEVELS_MAX);
-        let size = Size { bytes: self.work.bytes.saturating_sub(begun), levels: own.saturating_add(self.below) };
-        self.below = self.below.max(around);
+        let own_levels = (self.tokens - tokens_before).saturating_sub(1).min(LEVELS_MAX);
+        let size =
+            Size { bytes: self.work.bytes.saturating_sub(bytes_before), levels: own_levels.saturating_add(self.below) };
+        self.below = self.below.max(outer_levels);
         let steps = size.levels.saturating_mul(size.levels) / LEVELS_PER_STEP;
         self.work.add(Work { steps, levels: size.levels, ..Work::default() });
         (size, branches)
@@ -459,7 +471,7 @@ impl Reader<'_> {
         }
         let mut conditions = Conditions::default();
         for condition in split_conditions(parts) {
-            let begun = self.work.bytes;
+            let bytes_before = self.work.bytes;
             let mut branches = 0;
             let mut cases = 0;
             let mut before: Option<&Part<'_>> = None;
@@ -491,12 +503,12 @@ impl Reader<'_> {
                 }
                 if part.is_any(&["between", "in"]) {
                     // SQLite copies the operand before it.
-                    self.write(self.work.bytes.saturating_sub(begun));
+                    self.write(self.work.bytes.saturating_sub(bytes_before));
                 }
                 cases += u64::from(part.is("case") && after.is_some_and(|after| !after.is("when")));
                 before = Some(part);
             }
-            let bytes = self.work.bytes.saturating_sub(begun);
+            let bytes = self.work.bytes.saturating_sub(bytes_before);
             // SQLite also copies the operand between CASE and WHEN.
             self.write(bytes.saturating_mul(cases));
             conditions.add(bytes, branches);
@@ -568,6 +580,7 @@ impl Conditions {
         self.within = self.within.saturating_add(bytes.saturating_mul(branches));
     }
 
+    /// The bytes that SQLite reads again: for each branch, those of all conditions except the branch's own.
     fn copies(&self) -> u64 {
         self.bytes.saturating_mul(self.branches).saturating_sub(self.within)
     }
@@ -575,17 +588,17 @@ impl Conditions {
 
 /// The keys of `uses`, each after the names that it uses. In a cycle, any of them may be the first.
 pub(super) fn in_order(uses: &BTreeMap<String, BTreeSet<String>>) -> Vec<&str> {
-    let mut begun = BTreeSet::new();
-    let mut ended = BTreeSet::new();
+    let mut visited = BTreeSet::new();
+    let mut finished = BTreeSet::new();
     let mut order = Vec::new();
     for first in uses.keys() {
         let mut pending = vec![first];
         while let Some(name) = pending.pop() {
-            if begun.insert(name) {
+            if visited.insert(name) {
                 pending.push(name);
-                let used = uses.get(name).into_iter().flatten().filter(|name| !begun.contains(name));
+                let used = uses.get(name).into_iter().flatten().filter(|name| !visited.contains(name));
                 pending.extend(used.filter(|name| uses.contains_key(*name)));
-            } else if ended.insert(name) {
+            } else if finished.insert(name) {
                 order.push(name.as_str());
             }
         }

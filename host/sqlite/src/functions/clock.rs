@@ -56,8 +56,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     }
 }
 
-/// Why every call of the function `name` (in lower case) with these arguments is refused; `None` if it is not. With `is_stored`,
-/// the call is in an index or a generated column.
+/// Why every call of the function `name` (in lower case) with these arguments is refused; `None` if it is not. With
+/// `is_stored`, the call is in an index or a generated column.
 pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>], is_stored: bool) -> Option<String> {
     match name {
         "date" | "time" | "datetime" | "julianday" | "unixepoch" | "strftime" | "timediff" => {
@@ -98,7 +98,7 @@ struct DateFunction {
 
 impl DateFunction {
     fn named(name: &str) -> DateFunction {
-        let (original, before, times) = match name {
+        let (original, leading_arguments, time_values) = match name {
             "current_date" | "date" => ("date", 0, 1),
             "current_time" | "time" => ("time", 0, 1),
             "julianday" => ("julianday", 0, 1),
@@ -107,15 +107,16 @@ impl DateFunction {
             "timediff" => ("timediff", 0, 2),
             _ => ("datetime", 0, 1),
         };
-        DateFunction { original, before, times }
+        DateFunction { original, before: leading_arguments, times: time_values }
     }
 
     /// Why a call with these arguments is refused; `None` if it is not.
     fn refusal(self, arguments: &[ValueRef<'_>], is_stored: bool) -> Option<String> {
         let is_now = |time: &ValueRef<'_>| ["now", "subsec", "subsecond"].iter().any(|word| is_word(*time, word));
-        if is_stored
-            && (arguments.len() == self.before || arguments.iter().skip(self.before).take(self.times).any(is_now))
-        {
+        // Without a time value, a date function uses the current time.
+        let reads_clock =
+            arguments.len() == self.before || arguments.iter().skip(self.before).take(self.times).any(is_now);
+        if is_stored && reads_clock {
             return Some(format!(
                 "{}() cannot read the clock in an index or a generated column, whose values must stay the same: give it a \
                  time, and not 'now'",
@@ -131,6 +132,7 @@ impl DateFunction {
         ))
     }
 
+    /// Computes a call with SQLite's original function, after replacing each use of the clock by the entry's time.
     fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>], is_stored: bool) -> rusqlite::Result<Answer> {
         if arguments.len() > ARGUMENTS_MAX {
             let why = format!("{}() takes at most {ARGUMENTS_MAX} arguments here", self.original);
@@ -144,15 +146,15 @@ impl DateFunction {
         if let Some(why) = self.refusal(arguments, is_stored) {
             return Err(call.refuse(why));
         }
-        let mut inner = call.entry.lock();
-        let now = inner.now()?;
+        let mut entry = call.entry.lock();
+        let now = entry.now()?;
         let now = ValueRef::Text(now.as_bytes());
-        let mut passed: Vec<ValueRef<'_>> = arguments.to_vec();
+        let mut rewritten_arguments: Vec<ValueRef<'_>> = arguments.to_vec();
         let mut subsecond = false;
-        if passed.len() == self.before {
-            passed.push(now);
+        if rewritten_arguments.len() == self.before {
+            rewritten_arguments.push(now);
         }
-        for time in passed.iter_mut().skip(self.before).take(self.times) {
+        for time in rewritten_arguments.iter_mut().skip(self.before).take(self.times) {
             if is_word(*time, "now") {
                 *time = now;
             } else if is_word(*time, "subsec") || is_word(*time, "subsecond") {
@@ -163,11 +165,11 @@ impl DateFunction {
             }
         }
         if subsecond {
-            passed.push(ValueRef::Text(b"subsec"));
+            rewritten_arguments.push(ValueRef::Text(b"subsec"));
         }
-        let places = vec!["?"; passed.len()].join(",");
-        let answer = inner.compute(&format!("SELECT {}({places})", self.original), &passed)?;
-        drop(inner);
+        let placeholders = vec!["?"; rewritten_arguments.len()].join(",");
+        let answer = entry.compute(&format!("SELECT {}({placeholders})", self.original), &rewritten_arguments)?;
+        drop(entry);
         if let Answer::Text(text) = &answer {
             call.meter.charge(text.len() as u64 / DATE_BYTES_PER_STEP)?;
         }

@@ -1,6 +1,6 @@
-//! The collations NOCASE and RTRIM, which SQLite compares byte by byte. A key of 8 KiB is compared with a dozen others in
-//! one VM step, so these give the same order (<https://www.sqlite.org/datatype3.html#collation>) about ten
-//! times as fast.
+//! The collations NOCASE and RTRIM, which SQLite compares byte by byte. A key of 8 KiB is compared with a dozen others
+//! in one VM step, so these give the same order (<https://www.sqlite.org/datatype3.html#collation>) about ten times as
+//! fast.
 
 use std::{
     cmp::Ordering,
@@ -76,8 +76,8 @@ unsafe fn text<'a>(bytes: c_int, first: *const c_void) -> &'a [u8] {
     }
 }
 
-/// As SQLite: letters of ASCII are the same in both cases; of texts that are equal up to a NUL, or up to the end of one,
-/// the shorter one comes first.
+/// Compares like SQLite's NOCASE: ASCII letters are equal in both cases. If the texts are equal up to a NUL, or up to
+/// the end of one of them, the shorter text comes first.
 fn without_case(left: &[u8], right: &[u8]) -> Ordering {
     let same = |(left, right): &(&[u8; AT_ONCE], &[u8; AT_ONCE])| {
         // Without a branch for each byte, so that the compiler takes them all at once.

@@ -90,21 +90,24 @@ fn register_with_paths(
     name: &'static str,
     flags: FunctionFlags,
 ) -> rusqlite::Result<()> {
-    let answers = if name.starts_with("jsonb") { None } else { JSON };
+    let result_subtype = if name.starts_with("jsonb") { None } else { JSON };
     // Whether each path is followed by a value.
-    let values = !name.ends_with("extract") && !name.ends_with("remove");
+    let takes_values = !name.ends_with("extract") && !name.ends_with("remove");
     for arguments in CHARGED_ARGUMENTS {
         let call = Arc::clone(call);
         scalar(conn, name, arguments, flags, move |ctx| {
-            let passed: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
-            let first = passed.first().map_or(0, |json| size(*json));
-            let all = passed.iter().map(|value| size(*value)).sum::<u64>();
-            call.meter.charge(1 + (all + first.saturating_mul(passed.len() as u64)) / BYTES_PER_STEP)?;
+            let arguments_of_call: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
+            let document_bytes = arguments_of_call.first().map_or(0, |json| size(*json));
+            let total_bytes = arguments_of_call.iter().map(|value| size(*value)).sum::<u64>();
+            call.meter.charge(
+                1 + (total_bytes + document_bytes.saturating_mul(arguments_of_call.len() as u64)) / BYTES_PER_STEP,
+            )?;
             // The original must also treat a value as JSON if it is known to be JSON.
-            let is_json = |i: usize| values && i > 0 && i.is_multiple_of(2) && Some(ctx.get_subtype(i)) == JSON;
-            let places: Vec<&str> = (0..passed.len()).map(|i| if is_json(i) { "json(?)" } else { "?" }).collect();
-            let sql = format!("SELECT {name}({})", places.join(","));
-            Ok((call.entry.compute(&sql, &passed)?, answers))
+            let is_json = |i: usize| takes_values && i > 0 && i.is_multiple_of(2) && Some(ctx.get_subtype(i)) == JSON;
+            let placeholders: Vec<&str> =
+                (0..arguments_of_call.len()).map(|i| if is_json(i) { "json(?)" } else { "?" }).collect();
+            let sql = format!("SELECT {name}({})", placeholders.join(","));
+            Ok((call.entry.compute(&sql, &arguments_of_call)?, result_subtype))
         })?;
     }
     Ok(())
@@ -204,11 +207,12 @@ struct Group {
     start: usize,
     /// Lengths of the members. A pair without a name has length zero, and is left out.
     sizes: VecDeque<usize>,
-    /// The memory of both.
+    /// Counts `text` and `sizes` toward the statement's memory.
     held: Held,
 }
 
 impl Collection {
+    /// Appends the member for one row: a value, or a name and a value. Appends nothing if the name is NULL.
     fn member(&self, ctx: &Context<'_>, out: &mut Vec<u8>) -> rusqlite::Result<()> {
         if !self.pairs {
             return self.value(ctx, 0, out);
@@ -231,6 +235,8 @@ impl Collection {
         Ok(())
     }
 
+    /// Appends a text as a JSON string. If it may need escapes, SQLite writes it, so that the escapes are the same as
+    /// SQLite's.
     fn quoted(&self, text: &[u8], out: &mut Vec<u8>) -> rusqlite::Result<()> {
         if text.iter().any(|byte| matches!(byte, 0..=0x1f | b'"' | b'\'' | b'\\' | 0x7f)) {
             return self.asked(ValueRef::Text(text), out);
@@ -282,7 +288,7 @@ impl Aggregate<Group, (Answer, SubType)> for Collection {
         let before = group.text.len();
         budget::unrefused(|| {
             self.member(ctx, &mut group.text)?;
-            // Capacities would depend on the version of Rust.
+            // The lengths count, and not the capacities, which would depend on the version of Rust.
             group.held.set(group.text.len() + group.sizes.len() * size_of::<u64>());
             Ok(())
         })?;
@@ -305,6 +311,8 @@ impl WindowAggregate<Group, (Answer, SubType)> for Collection {
 
     fn inverse(&self, _ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {
         group.start += group.sizes.pop_front().unwrap_or_default();
+        // Members that have left the window are removed only now and then, so that each byte is moved a constant number
+        // of times.
         if group.start > group.text.len() / 2 {
             group.text.drain(..group.start);
             group.start = 0;

@@ -1,5 +1,5 @@
-//! The SQL functions that a module may call, who computes each, and why others are refused. `docs/modules/sql.md` documents
-//! them for users; a test compares it with these tables.
+//! The SQL functions that a module may call, who computes each, and why others are refused. `docs/modules/sql.md`
+//! documents them for users; a test compares it with these tables.
 //!
 //! | list | computed by |
 //! |---|---|
@@ -198,7 +198,8 @@ pub(crate) const REFUSED: &[(&[&str], &str)] = &[
 ];
 
 pub(crate) fn is_allowed(name: &str) -> bool {
-    // Internal functions of ALTER TABLE. A guest cannot name them (the policy's text layer).
+    // ALTER TABLE calls internal functions with this prefix. A guest cannot name them, because `refuse_text` refuses
+    // the prefix.
     name.get(..7).is_some_and(|head| head.eq_ignore_ascii_case("sqlite_"))
         || [PLAIN, METERED, FROM_ENTRY].iter().any(|list| list.iter().any(|known| known.eq_ignore_ascii_case(name)))
         || math::has(name)
@@ -219,8 +220,8 @@ pub(crate) fn refusal_of_table(name: &str) -> String {
     format!("the virtual table {name} is not available to a module")
 }
 
-/// SQLite's messages before the name of a function. They are read only here, because SQLite has one code for all errors in
-/// a statement's text, and detects these before it calls the authorizer. Tests fail if the messages change.
+/// SQLite's messages before the name of a function. They are read only here, because SQLite has one code for all errors
+/// in a statement's text, and detects these before it calls the authorizer. Tests fail if the messages change.
 const NO_SUCH_FUNCTION: &str = "no such function: ";
 const UNSAFE_USE: &str = "unsafe use of ";
 
@@ -252,7 +253,8 @@ pub(crate) fn refusal_of(message: &str) -> Option<String> {
     REFUSED.iter().any(|(names, _)| names.iter().any(|n| n.eq_ignore_ascii_case(name))).then(|| refusal(name))
 }
 
-/// The functions that SQLite gives each connection, with their numbers of arguments. Listed once: a host may open thousands.
+/// The functions that SQLite gives each connection, with their numbers of arguments. Listed once: a host may open
+/// thousands.
 fn built_in() -> rusqlite::Result<&'static BTreeSet<(String, i32)>> {
     static LISTED: OnceLock<BTreeSet<(String, i32)>> = OnceLock::new();
     if let Some(listed) = LISTED.get() {
@@ -290,13 +292,13 @@ pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Res
 }
 
 fn register_refused(conn: &Connection, call: &Arc<GuestCall>, name: String, arguments: i32) -> rusqlite::Result<()> {
-    let p = Arc::clone(call);
-    let called = name.clone();
+    let guest_call = Arc::clone(call);
+    let function_name = name.clone();
     conn.create_scalar_function(
         name.as_str(),
         arguments,
         FunctionFlags::SQLITE_UTF8,
-        move |_| -> rusqlite::Result<bool> { Err(p.refuse(refusal(&called))) },
+        move |_| -> rusqlite::Result<bool> { Err(guest_call.refuse(refusal(&function_name))) },
     )
 }
 

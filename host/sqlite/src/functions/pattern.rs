@@ -115,13 +115,14 @@ impl Pattern {
                     }
                 }
             }
-            let Some((again, from)) = retry else { break false };
-            let mut from = from;
-            if next(&mut from).is_none() {
+            // A mismatch: the newest `Any` takes one more character, and the tokens after it are tried again.
+            let Some((retry_token, mut retry_text)) = retry else { break false };
+            if next(&mut retry_text).is_none() {
                 break false;
             }
-            (token, rest) = (again, from);
-            retry = Some((again, from));
+            token = retry_token;
+            rest = retry_text;
+            retry = Some((retry_token, retry_text));
         };
         report(work)?;
         Ok(matched)
@@ -185,15 +186,15 @@ pub(super) fn next(rest: &mut &[u8]) -> Option<u32> {
         0xfc..=0xfd => u32::from(lead & 0x01),
         0xfe..=0xff => 0,
     };
-    while let Some((&byte, behind)) = after.split_first() {
+    while let Some((&byte, remaining)) = after.split_first() {
         if byte & 0xc0 != 0x80 {
             break;
         }
         c = (c << 6).wrapping_add(u32::from(byte & 0x3f));
-        after = behind;
+        after = remaining;
     }
     *rest = after;
     // Overlong forms of ASCII, surrogates, and two values that are not characters.
-    let is_none = c < 0x80 || c & 0xffff_f800 == 0xd800 || c & 0xffff_fffe == 0xfffe;
-    Some(if is_none { 0xfffd } else { c })
+    let is_invalid = c < 0x80 || c & 0xffff_f800 == 0xd800 || c & 0xffff_fffe == 0xfffe;
+    Some(if is_invalid { 0xfffd } else { c })
 }

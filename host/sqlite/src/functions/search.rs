@@ -1,5 +1,5 @@
-//! Registers the functions of text indexes, so that a long text costs only its own length: it is read beyond the statement's
-//! reach ([`LIFT`]), and its words are [postponed](crate::postponed).
+//! Registers the functions of text indexes, so that a long text costs only its own length: it is read beyond the
+//! statement's reach ([`LIFT`]), and its words are [postponed](crate::postponed).
 
 use std::sync::{
     Arc,
@@ -26,6 +26,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
         scalar(conn, function.name, -1, flags, move |ctx| {
             let rules = call.text_rules();
             let reach = call.meter.value_bytes();
+            // `LIFT` raises the limit for one read of a long text. The next call of any of these functions lowers it
+            // again.
             if is_lifted.swap(false, Relaxed) {
                 limit_values(ctx, reach)?;
             }
@@ -53,7 +55,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
 
 #[allow(unsafe_code, reason = "rusqlite has no safe way from a function to its connection")]
 fn limit_values(ctx: &Context<'_>, bytes: u64) -> rusqlite::Result<()> {
-    // SAFETY: the connection is used only here, on the thread that runs its statement, and dropping it does not close it.
+    // SAFETY: the connection is used only here, on the thread that runs its statement, and dropping it does not close
+    // it.
     let conn = unsafe { ctx.get_connection() }?;
     conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(bytes).unwrap_or(i32::MAX)).map(drop)
 }

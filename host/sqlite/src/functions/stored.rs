@@ -1,6 +1,7 @@
-//! Registers a function that must know whether its value is stored: in an index, or as a generated column. SQLite's own date
-//! functions ask the running instruction, so that they can refuse to read the clock there. No public interface tells that, so
-//! this file reads the same fields. Cargo.toml pins the version of SQLite that has them at these places, and a script checks it.
+//! Registers a function that must know whether its value is stored: in an index, or as a generated column. SQLite's own
+//! date functions ask the running instruction, so that they can refuse to read the clock there. No public interface
+//! tells that, so this file reads the same fields. Cargo.toml pins the version of SQLite that has them at these places,
+//! and a script checks it.
 
 #![allow(unsafe_code, reason = "rusqlite does not pass on the context of a call")]
 
@@ -18,7 +19,8 @@ use crate::{
     vdbe::Vdbe,
 };
 
-/// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an index.
+/// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an
+/// index.
 const STORED: u16 = 0x02 | 0x08 | 0x20;
 
 /// The beginning of `sqlite3_context`, in `vdbeInt.h`.
@@ -37,7 +39,8 @@ pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: 
     let name = CString::new(name)?;
     let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC;
     let data = Box::into_raw(Box::new(function)).cast();
-    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `forget` once.
+    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `forget`
+    // once.
     let code = unsafe {
         ffi::sqlite3_create_function_v2(
             conn.handle(),

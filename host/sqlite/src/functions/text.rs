@@ -43,9 +43,9 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
         "like" => scalar(conn, name, arguments, flags, move |ctx| like(&call, ctx)),
         "glob" => scalar(conn, name, arguments, flags, move |ctx| glob(&call, ctx)),
         _ => {
-            let left = name != "rtrim";
-            let right = name != "ltrim";
-            scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, left, right))
+            let trims_left = name != "rtrim";
+            let trims_right = name != "ltrim";
+            scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, trims_left, trims_right))
         }
     }
 }
@@ -73,23 +73,23 @@ fn charge_comparisons(call: &GuestCall, comparisons: u64) -> rusqlite::Result<()
 }
 
 fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
-    let hay = ctx.get_raw(0);
+    let haystack = ctx.get_raw(0);
     let needle = ctx.get_raw(1);
-    let as_bytes = matches!((hay, needle), (ValueRef::Blob(_), ValueRef::Blob(_)));
-    let (Some(hay), Some(needle)) = (text(call, hay)?, text(call, needle)?) else { return Ok(Answer::Null) };
-    charge_bytes(call, hay.len() + needle.len())?;
+    let as_bytes = matches!((haystack, needle), (ValueRef::Blob(_), ValueRef::Blob(_)));
+    let (Some(haystack), Some(needle)) = (text(call, haystack)?, text(call, needle)?) else { return Ok(Answer::Null) };
+    charge_bytes(call, haystack.len() + needle.len())?;
     let at = match needle.first() {
-        // In text, a match begins at the start of a character or at the very beginning; this
-        // position is neither.
-        Some(first) if !as_bytes && is_continuation(*first) => hay.starts_with(&needle).then_some(0),
-        _ => memmem::find(&hay, &needle),
+        // In a text, SQLite tries a match only at the start of a character, and at the very first byte. A needle that
+        // begins with a continuation byte can therefore match only at the first byte.
+        Some(first) if !as_bytes && is_continuation(*first) => haystack.starts_with(&needle).then_some(0),
+        _ => memmem::find(&haystack, &needle),
     };
-    let place = match at {
+    let position = match at {
         None => 0,
         Some(at) if as_bytes => at + 1,
-        Some(at) => 1 + hay.iter().skip(1).take(at).filter(|byte| !is_continuation(**byte)).count(),
+        Some(at) => 1 + haystack.iter().skip(1).take(at).filter(|byte| !is_continuation(**byte)).count(),
     };
-    Ok(Answer::Integer(i64::try_from(place).unwrap_or(i64::MAX)))
+    Ok(Answer::Integer(i64::try_from(position).unwrap_or(i64::MAX)))
 }
 
 fn is_continuation(byte: u8) -> bool {
@@ -103,27 +103,27 @@ fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
     if pattern.first().is_none_or(|first| *first == 0) {
         return Ok(Answer::Text(subject.into_owned()));
     }
-    let Some(by) = text(call, ctx.get_raw(2))? else { return Ok(Answer::Null) };
+    let Some(replacement) = text(call, ctx.get_raw(2))? else { return Ok(Answer::Null) };
     let finder = memmem::Finder::new(&*pattern);
-    let found = finder.find_iter(&subject).count();
+    let match_count = finder.find_iter(&subject).count();
     // Cannot underflow: the matches do not overlap.
-    let size = (subject.len() - found * pattern.len()) as u64 + found as u64 * by.len() as u64;
+    let size = (subject.len() - match_count * pattern.len()) as u64 + match_count as u64 * replacement.len() as u64;
     if size > call.meter.value_bytes() {
         return Err(too_big());
     }
-    call.meter.charge(size / BYTES_PER_STEP + found as u64 / FOUND_PER_STEP)?;
+    call.meter.charge(size / BYTES_PER_STEP + match_count as u64 / FOUND_PER_STEP)?;
     let mut out = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
     let mut from = 0;
     for at in finder.find_iter(&subject) {
         out.extend_from_slice(subject.get(from..at).unwrap_or_default());
-        out.extend_from_slice(&by);
+        out.extend_from_slice(&replacement);
         from = at + pattern.len();
     }
     out.extend_from_slice(subject.get(from..).unwrap_or_default());
     Ok(Answer::Text(out))
 }
 
-fn trim(call: &GuestCall, ctx: &Context<'_>, left: bool, right: bool) -> rusqlite::Result<Answer> {
+fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool) -> rusqlite::Result<Answer> {
     let value = ctx.get_raw(0);
     let Some(subject) = text(call, value)? else { return Ok(Answer::Null) };
     let set: Cow<'_, [u8]> = match ctx.len() {
@@ -152,14 +152,14 @@ fn trim(call: &GuestCall, ctx: &Context<'_>, left: bool, right: bool) -> rusqlit
         comparisons %= COMPARISONS_PER_STEP;
         call.meter.charge(due)
     };
-    while left && !trimmed.is_empty() {
+    while trims_left && !trimmed.is_empty() {
         search()?;
         match characters.iter().find_map(|c| trimmed.strip_prefix(*c)) {
             Some(rest) => trimmed = rest,
             None => break,
         }
     }
-    while right && !trimmed.is_empty() {
+    while trims_right && !trimmed.is_empty() {
         search()?;
         match characters.iter().find_map(|c| trimmed.strip_suffix(*c)) {
             Some(rest) => trimmed = rest,
@@ -180,6 +180,7 @@ fn glob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
     matched(call, ctx, |pattern, _| Pattern::glob(pattern))
 }
 
+/// Answers LIKE or GLOB. `compile` parses the pattern, and gets the escape character if there is one.
 fn matched(
     call: &GuestCall,
     ctx: &Context<'_>,

@@ -109,6 +109,8 @@ impl Policy {
         }
     }
 
+    /// Forgets what the authorizer has noted about the previous statement. A statement from the cache does not pass the
+    /// authorizer, and so keeps these initial values, which is right because DDL is never cached.
     pub(crate) fn begin_prepare(&self) {
         self.questions.store(0, Relaxed);
         self.alters.store(false, Relaxed);
@@ -125,6 +127,7 @@ impl Policy {
         self.call.take_denied()
     }
 
+    /// Whether the last compiled statement changes the schema.
     pub(crate) fn saw_ddl(&self) -> bool {
         self.ddl.load(Relaxed)
     }
@@ -136,7 +139,10 @@ impl Policy {
 
     /// The table that the last compiled statement alters; `None` if it is not ALTER TABLE.
     pub(crate) fn altered(&self) -> Option<String> {
-        self.resized().into_iter().next().filter(|_| self.alters()).map(|(table, _)| table)
+        if !self.alters() {
+            return None;
+        }
+        self.resized().into_iter().next().map(|(table, _)| table)
     }
 
     /// Has the meter skip so many ticks if the last compiled statement, an ALTER TABLE, checks its table.
@@ -191,12 +197,13 @@ impl Policy {
         &self.effects
     }
 
+    /// Whether the last statement that ran has given a row the largest row id.
     pub(crate) fn took_rowid_max(&self) -> bool {
         self.rowid_max.load(Relaxed)
     }
 
-    /// Calls `run`, which steps through a statement of this policy's connection. Has `measure` called between the ticks too, and
-    /// interrupts the statement if that returns false.
+    /// Calls `run`, which steps through a statement of this policy's connection. Has `measure` called between the ticks
+    /// too, and interrupts the statement if that returns false.
     #[allow(unsafe_code, reason = "see `ticks`")]
     pub(crate) fn while_measuring<T>(
         &self,
@@ -252,8 +259,8 @@ impl Policy {
 
     /// Authorizes an action on a database other than the main one.
     fn authorize_elsewhere(&self, action: &AuthAction<'_>) -> Authorization {
-        // ALTER TABLE … RENAME looks for triggers and views in the (always empty) temporary schema, which a guest cannot
-        // name itself.
+        // ALTER TABLE … RENAME looks for triggers and views in the (always empty) temporary schema, which a guest
+        // cannot name itself.
         if let AuthAction::Read { table_name: name, .. } | AuthAction::Update { table_name: name, .. } = action
             && SCHEMA_TABLES.iter().any(|table| table.eq_ignore_ascii_case(name))
         {
@@ -428,32 +435,32 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
         }
     }
     functions::install(conn, &policy.call)?;
-    let p = Arc::clone(&policy);
-    conn.authorizer(Some(move |ctx: AuthContext<'_>| p.authorize(&ctx)))?;
+    let hook_policy = Arc::clone(&policy);
+    conn.authorizer(Some(move |ctx: AuthContext<'_>| hook_policy.authorize(&ctx)))?;
     #[allow(unsafe_code, reason = "see `ticks`")]
     // SAFETY: the connection's other hooks keep the policy alive.
     unsafe {
         ticks::install(conn, &*policy);
     }
-    // After the largest row id, SQLite draws row ids from its own random generator, which cannot be replaced. So the
-    // entry that uses it is undone. This hook does not see tables without row ids, nor virtual tables.
-    let p = Arc::clone(&policy);
+    let hook_policy = Arc::clone(&policy);
     conn.preupdate_hook(Some(move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
         // A hook cannot fail, but the budget remembers that it was exceeded.
         let _ = budget::unrefused(|| {
-            let cost = p.effects.see(table, case);
-            p.call.meter.add(cost.steps);
-            p.call.meter.may_read_at(cost.offset);
-            if p.call.postpones() {
-                p.call.postponed.see(table, case);
+            let cost = hook_policy.effects.see(table, case);
+            hook_policy.call.meter.add(cost.steps);
+            hook_policy.call.meter.may_read_at(cost.offset);
+            if hook_policy.call.postpones() {
+                hook_policy.call.postponed.see(table, case);
             }
             Ok(())
         });
     }))?;
-    let p = Arc::clone(&policy);
+    // After the largest row id, SQLite draws row ids from its own random generator, which cannot be replaced. So the
+    // entry that uses it is undone. This hook does not see tables without row ids, nor virtual tables.
+    let hook_policy = Arc::clone(&policy);
     conn.update_hook(Some(move |_action, _database: &str, _table: &str, rowid: i64| {
         if rowid == i64::MAX {
-            p.rowid_max.store(true, Relaxed);
+            hook_policy.rowid_max.store(true, Relaxed);
         }
     }))?;
     Ok(policy)

@@ -1,5 +1,5 @@
-//! SQLite's progress handler (<https://www.sqlite.org/c3ref/progress_handler.html>). It reports a statement's steps to the policy
-//! in ticks, and is called more often while a statement's memory is [measured](crate::frames).
+//! SQLite's progress handler (<https://www.sqlite.org/c3ref/progress_handler.html>). It reports a statement's steps to
+//! the policy in ticks, and is called more often while a statement's memory is [measured](crate::frames).
 
 #![allow(unsafe_code, reason = "rusqlite cannot change the handler of a connection that has a statement")]
 
@@ -36,7 +36,7 @@ pub(super) unsafe fn install<T: Ticks>(conn: &Connection, ticks: &T) {
     unsafe { ffi::sqlite3_progress_handler(conn.handle(), STEPS_PER_TICK as c_int, Some(handle::<T>), ticks) };
 }
 
-/// The handler of a statement whose memory is measured.
+/// The progress handler of a statement whose memory is sampled. Dropping it installs the ordinary handler again.
 struct Measuring<'m, T: Ticks> {
     conn: &'m Connection,
     ticks: &'m T,
@@ -51,8 +51,8 @@ impl<T: Ticks> Drop for Measuring<'_, T> {
     }
 }
 
-/// Calls `run`, which steps through a statement. Calls `measure` every [`STEPS_PER_MEASUREMENT`], and interrupts the statement if
-/// that returns false. The ticks come at the same steps as otherwise.
+/// Calls `run`, which steps through a statement. Calls `measure` every [`STEPS_PER_MEASUREMENT`], and interrupts the
+/// statement if that returns false. The ticks come at the same steps as otherwise.
 ///
 /// # Safety
 ///

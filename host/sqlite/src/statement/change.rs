@@ -18,23 +18,23 @@ impl Database {
     ///
     /// Unless it is an INSERT, UPDATE or DELETE that a guest may run, and has this number of parameters.
     pub fn check_change(&mut self, sql: &str, parameters: usize) -> Result<(), SqlEnd> {
-        let other = || {
+        let not_a_change = || {
             let why = "the statement must be an INSERT, UPDATE or DELETE; only a module's migration changes the schema";
             SqlEnd::Guest(StoreError::Denied(why.to_owned()))
         };
         let first = Tokens::of(sql).find(|token| *token != Token::Sign(b';'));
         if !first.is_some_and(|first| BEGINNINGS.iter().any(|word| first.is(word))) {
-            return Err(other());
+            return Err(not_a_change());
         }
         let expanded = self.expanded(sql)?;
         let mut prepared = Prepared::new(&mut Context::of(self)?, expanded.as_deref().unwrap_or(sql))?;
-        let has = prepared.statement().parameter_count();
+        let parameter_count = prepared.statement().parameter_count();
         if prepared.kind.read_only {
-            Err(other())
-        } else if has == parameters {
+            Err(not_a_change())
+        } else if parameter_count == parameters {
             Ok(())
         } else {
-            let why = format!("the statement has {has} parameters, {parameters} were given");
+            let why = format!("the statement has {parameter_count} parameters, {parameters} were given");
             Err(SqlEnd::Guest(StoreError::Invalid(why)))
         }
     }

@@ -33,6 +33,7 @@ pub(super) fn classify(context: &Context<'_>, error: SqlError) -> SqlEnd {
         }
         return context.over_steps();
     }
+    // A writer is in autocommit mode only if SQLite has rolled back the whole transaction, as for `INSERT OR ROLLBACK`.
     if context.writable && context.conn.is_autocommit() && is_guests(code) {
         return ends(Cause::TransactionLost { sqlite: message });
     }

@@ -104,7 +104,8 @@ impl<'d> Context<'d> {
         self.schema.reserves.remove(sql.trim());
     }
 
-    /// What counts toward the bound before the statement runs that was just prepared from this text.
+    /// What counts toward the memory bound before a statement runs. The statement must just have been prepared from
+    /// this text. The result is remembered if the statement `is_cached`.
     pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<Reserve, SqlEnd> {
         if !self.bound.counts_programs() {
             return Ok(Reserve::default());
@@ -114,19 +115,19 @@ impl<'d> Context<'d> {
         }
         let reserve = self.read_program(sql, Reserve::of)?;
         if is_cached {
-            let known = &mut self.schema.reserves;
-            if known.len() >= STATEMENTS_CACHED {
-                known.clear();
+            let reserves = &mut self.schema.reserves;
+            if reserves.len() >= STATEMENTS_CACHED {
+                reserves.clear();
             }
-            known.insert(sql.trim().to_owned(), reserve);
+            reserves.insert(sql.trim().to_owned(), reserve);
         }
         Ok(reserve)
     }
 
     /// Reads the program of the statement that was just prepared from this text.
     pub(super) fn read_program<T>(&self, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Result<T, SqlEnd> {
-        let found = read_compiled(self.conn, sql, read);
-        found.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))
+        let result = read_compiled(self.conn, sql, read);
+        result.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))
     }
 
     /// Why a value or a row is too long.
@@ -189,7 +190,8 @@ impl<'d> Context<'d> {
         Ok(self.schema.offsets.get_or_insert_default())
     }
 
-    /// The longest offset of the tables that a statement may use. If there is one, also whether it may run a text search.
+    /// The longest offset of the tables that a statement may use. If there is one, also whether it may run a text
+    /// search.
     pub(super) fn offset(&mut self, sql: &str) -> Result<(i64, bool), SqlEnd> {
         if self.offsets()?.is_empty() {
             return Ok((0, false));
@@ -200,7 +202,8 @@ impl<'d> Context<'d> {
         Ok((offset, offset > 0 && used.contains(LIFT)))
     }
 
-    /// What is left of the call's [`offsets::allowance`]. A read-only connection can be canceled, which bounds its time instead.
+    /// What is left of the call's [`offsets::allowance`]. A read-only connection can be canceled, which bounds its time
+    /// instead.
     pub(super) fn allowance(&self) -> i64 {
         if self.writable { self.call.allowance } else { i64::MAX }
     }

@@ -14,9 +14,9 @@ use crate::{
     value::StoreError,
 };
 
-/// Checks the view or trigger that the last statement, `definition`, has created, if any. Drops it if the policy denies it,
-/// or if it names a function or a collation that cannot be used. Other errors are allowed, as in SQLite: a view may name a
-/// table that is created later. `before` is the earlier size of the schema.
+/// Checks the view or trigger that the last statement, `definition`, has created, if any. Drops it if the policy denies
+/// it, or if it names a function or a collation that cannot be used. Other errors are allowed, as in SQLite: a view may
+/// name a table that is created later. `before` is the earlier size of the schema.
 pub(super) fn check(context: &mut Context<'_>, before: SchemaSize, definition: &str) -> Result<(), SqlEnd> {
     let Some(created) = context.policy.created() else { return Ok(()) };
     if context.schema_size()?.bytes == before.bytes {

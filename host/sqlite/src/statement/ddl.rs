@@ -33,7 +33,7 @@ impl Resized {
         context.transaction.schema_changed = true;
         let tables = context.policy.resized();
         let before = sizes(context, &tables)?;
-        let altered = context.policy.altered().filter(|_| context.transaction.ignores_pages);
+        let altered = if context.transaction.ignores_pages { context.policy.altered() } else { None };
         let ticks = altered.map_or(Ok(0), |table| context.policy.as_host(|| pages::ticks(context.conn, &table)));
         let ticks = ticks.map_err(|e| SqlEnd::Ended(fault("cannot count the pages of a table", e).into()))?;
         context.policy.expect_page_ticks(ticks);
@@ -77,8 +77,8 @@ fn sizes(context: &mut Context<'_>, tables: &[(String, bool)]) -> Result<Vec<Tab
     Ok(sizes)
 }
 
-/// Maximum length of the SQL with which SQLite searches the index that this statement creates, in bytes. It has the index'
-/// name, in which all quotes may be doubled.
+/// Maximum length of the SQL with which SQLite searches the index that this statement creates, in bytes. It has the
+/// index' name, in which all quotes may be doubled.
 pub(super) fn name_bytes(sql: &str) -> usize {
     2 * sql.len() + QUOTED_BYTES
 }

@@ -1,5 +1,6 @@
-//! Refuses a definition that SQLite accepts although it can never run: one that shifts a time by the host's time zone, an
-//! index or a generated column that reads the clock, or a default that cannot be compiled. (The authorizer sees only the names of its functions.)
+//! Refuses a definition that SQLite accepts although it can never run: one that shifts a time by the host's time zone,
+//! an index or a generated column that reads the clock, or a default that cannot be compiled. (The authorizer sees only
+//! the names of its functions.)
 //!
 //! Only the statement's own text is checked, before it runs. So nothing has to be undone, and a table that has such a
 //! definition from an earlier version can still be altered. The work is paid for by the charge for the text.
@@ -36,7 +37,8 @@ pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
     }
 }
 
-/// Why a call in the text is refused for its literal arguments; `None` if none is.
+/// Why a function call in the text is refused for its literal arguments; `None` if none is. Each name before
+/// parentheses is taken for a call, unless the words around it show that it names a table.
 fn refused_call(parts: &[Part<'_>], is_index: bool) -> Option<String> {
     let is_table = parts.get(1).is_some_and(|kind| kind.is("table"));
     let mut levels = vec![(parts, is_index)];
@@ -44,6 +46,7 @@ fn refused_call(parts: &[Part<'_>], is_index: bool) -> Option<String> {
         for (at, part) in level.iter().enumerate() {
             let Part::Group(inside) = part else { continue };
             let before = |distance| level.get(at.checked_sub(distance)?);
+            // In a table, the parentheses after AS have the expression of a generated column, whose value is stored.
             levels.push((inside, is_stored || (is_table && before(1).is_some_and(|word| word.is("as")))));
             let is_common_table = matches!(level.get(at + 1..at + 3), Some([word, Part::Group(_)]) if word.is("as"));
             let is_indexed_table = is_index && before(2).is_some_and(|word| word.is("on"));
@@ -72,10 +75,11 @@ fn literal<'p>(mut argument: &'p [Part<'_>]) -> ValueRef<'p> {
     }
 }
 
-/// The defaults that are in parentheses, with these. All others are literals.
+/// The text of each default that is an expression in parentheses, including the parentheses. All other defaults are
+/// literals.
 fn defaults(sql: &str) -> Vec<&str> {
     let mut tokens = Tokens::of(sql);
-    let mut found = Vec::new();
+    let mut expressions = Vec::new();
     while tokens.any(|token| token.is("default")) {
         let from = tokens.rest();
         if Tokens::of(from).next() != Some(Token::Sign(b'(')) {
@@ -86,9 +90,9 @@ fn defaults(sql: &str) -> Vec<&str> {
             depth += i32::from(token == Token::Sign(b'(')) - i32::from(token == Token::Sign(b')'));
             depth == 0
         });
-        found.extend(from.strip_suffix(tokens.rest()));
+        expressions.extend(from.strip_suffix(tokens.rest()));
     }
-    found
+    expressions
 }
 
 /// Whether the statement creates a table or a view that exists already. Then it has IF NOT EXISTS, and does nothing.
@@ -99,8 +103,8 @@ fn exists(context: &Context<'_>) -> Result<bool, SqlEnd> {
     };
     let sql =
         "SELECT count(*) > 0 FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE AND type <> 'trigger' -- _telegraft_";
-    let found = context.policy.as_host(|| context.conn.query_row(sql, [name], |row| row.get(0)));
-    found.map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))
+    let has_row = context.policy.as_host(|| context.conn.query_row(sql, [name], |row| row.get(0)));
+    has_row.map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))
 }
 
 /// Refuses a default with a function or a collation that cannot be used. SQLite has made sure that it names no table.

@@ -18,8 +18,8 @@ use crate::{
 };
 
 impl Database {
-    /// Compiles a statement for the guest's call, and does not run it. Returns the number of its parameters, and the names of
-    /// its columns.
+    /// Compiles a statement for the guest's call, and does not run it. Returns the number of its parameters, and the
+    /// names of its columns.
     pub fn describe(&mut self, sql: &str) -> Result<(usize, Vec<String>), SqlEnd> {
         let rewritten = self.policy.as_host(|| rewrite(&self.conn, sql, self.policy.call.text_rules()));
         let sql = match rewritten.map_err(refusal)? {
@@ -34,8 +34,8 @@ impl Database {
         Ok((statement.parameter_count(), columns))
     }
 
-    /// Runs a statement without the rules for guests, such as EXPLAIN or a query of the schema table, within the limits of
-    /// steps and of results. Parameters without a value are NULL.
+    /// Runs a statement without the rules for guests, such as EXPLAIN or a query of the schema table, within the limits
+    /// of steps and of results. Parameters without a value are NULL.
     pub fn inspect(&mut self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
         let expanded = self.expanded(sql)?;
         let meter = &self.policy.call.meter;

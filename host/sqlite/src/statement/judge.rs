@@ -26,7 +26,8 @@ pub(super) fn judge(
     resized: Option<Resized>,
 ) -> Result<u64, SqlEnd> {
     if let Some(exceeded) = stepped.exceeded {
-        // They depend on where the statement has ended, and must not be left for the next one.
+        // What the statement has noted depends on where it has ended, so it is discarded, and not left for the next
+        // statement.
         let _ =
             (context.policy.took_rowid_max(), context.policy.effects().take_long_key(), context.policy.take_denied());
         return Err(context.over_memory(exceeded));
@@ -65,8 +66,9 @@ fn failure(context: &Context<'_>, kind: Kind, before: &Before, error: SqlError) 
         ))),
         end => end,
     };
-    // The hook does not see that SQLite rolled back the statement. If no row change was counted, it did. If only
-    // triggers have changed rows, this is unknown, and the larger size counts.
+    // The hook does not see whether SQLite has rolled back the statement, so SQLite's counts of changes must tell. If
+    // the total has not moved, the statement was undone. If only triggers have changed rows, this is unknown, and the
+    // larger size counts.
     let effects = context.policy.effects();
     let is_undone = context.conn.total_changes() == before.changes;
     effects.unlist(&before.effects, is_undone);

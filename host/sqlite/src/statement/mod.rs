@@ -1,9 +1,10 @@
 //! Runs a guest's statements: charges their steps, chooses the reach of their values, and classifies their errors.
 //!
 //! Steps are counted exactly: a statement's VM step counter is reset before it runs and read after it, and each step is
-//! weighted by the statement's reach ([`crate::cost::reach`]) and offset ([`crate::cost::offsets`]). If a statement meets a value that is longer than its
-//! reach, it begins again with the next one, as long as it has changed nothing. If it has changed rows, the whole call
-//! is restarted, once: then each statement that writes has a savepoint of its own.
+//! weighted by the statement's reach ([`crate::cost::reach`]) and offset ([`crate::cost::offsets`]). If a statement
+//! meets a value that is longer than its reach, it begins again with the next one, as long as it has changed nothing.
+//! If it has changed rows, the whole call is restarted, once: then each statement that writes has a savepoint of its
+//! own.
 //!
 //! The reach limits only a statement's run, not its compilation: SQLite reports that it is out of memory if a default
 //! value or a message exceeds the limit.
@@ -17,10 +18,10 @@
 //! | `definition` | refuses a definition whose text shows that it can never run |
 //! | `references` | compiles it without foreign keys if it drops a table that others refer to |
 //! | `ddl` | measures the tables that it changes before and after, if it is DDL |
-//! | `weigh` | chooses its first reach |
+//! | `weigh` | chooses its first reach, and how its memory is measured |
 //! | `run` | steps through it, again with a longer reach if necessary, and charges for the steps |
 //! | `rows` | collects its rows, unless `stream` passes them on |
-//! | `judge` | decides its result |
+//! | `result` | decides its result |
 //! | `created` | refuses a view or a trigger that no module may use |
 //! | `generated` | refuses a generated column that fails for rows of its table |
 //! | `text` | writes the words that it has left out of text indexes |
@@ -28,8 +29,8 @@
 //! All of them share `context`, the parts of the [`Database`] that they use; `classify` converts SQLite's errors.
 //! Guards clean up after a statement: they discard its compiled form unless it may be cached, and restore the host's
 //! limit on the length of values. After a call that dropped a table without foreign keys, `violations` checks all keys.
-//! `change` compiles a statement that must change rows, without running it, and `uses` notes what a live read depends on.
-//! With `sharing`, live reads skip the statements that others have run.
+//! `change` compiles a statement that must change rows, without running it, and `uses` notes what a live read depends
+//! on. With `sharing`, live reads skip the statements that others have run.
 
 mod bind;
 mod change;
@@ -84,9 +85,9 @@ const TEXT_INDEX_STEPS: i64 = 1_000;
 impl Database {
     /// Runs a statement, and returns the number of rows that it changed: 0 for DDL. Ignores rows that it returns.
     pub fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64, SqlEnd> {
-        let before = self.steps_left();
+        let steps_before = self.steps_left();
         let ended = self.run(sql, params, &mut SteppedOver);
-        self.trace((sql, params), &ended, None, before);
+        self.trace(sql, params, &ended, None, steps_before);
         ended
     }
 
@@ -97,9 +98,9 @@ impl Database {
 
     fn query_alone(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
         let mut collected = Collected::new(Context::of(self)?.call.limits);
-        let before = self.steps_left();
+        let steps_before = self.steps_left();
         let ended = self.run(sql, params, &mut collected);
-        self.trace((sql, params), &ended, Some(&collected.rows), before);
+        self.trace(sql, params, &ended, Some(&collected.rows), steps_before);
         ended.map(|_| collected.rows)
     }
 
@@ -107,10 +108,10 @@ impl Database {
         self.call.as_ref().map_or(0, |call| call.steps_left)
     }
 
-    /// Adds a statement to the trace, if one is kept. `before` are the steps that were left before it.
-    fn trace(&self, statement: (&str, &[Value]), ended: &Result<u64, SqlEnd>, rows: Option<&Rows>, before: i64) {
+    /// Adds a statement to the trace, if one is kept. `steps_before` are the steps that were left before it.
+    fn trace(&self, sql: &str, params: &[Value], ended: &Result<u64, SqlEnd>, rows: Option<&Rows>, steps_before: i64) {
         if let Some(trace) = &self.trace {
-            trace.borrow_mut().add(statement, ended, rows, before.abs_diff(self.steps_left()));
+            trace.borrow_mut().add(sql, params, ended, rows, steps_before.abs_diff(self.steps_left()));
         }
     }
 
@@ -126,8 +127,8 @@ impl Database {
         selected
     }
 
-    /// Like [`Database::query`], but if the result exceeds a limit, returns the rows before that. Also returns whether it
-    /// has all rows. Only for reads, whose statements may end early.
+    /// Like [`Database::query`], but if the result exceeds a limit, returns the rows before that. Also returns whether
+    /// it has all rows. Only for reads, whose statements may end early.
     pub fn first_rows(&mut self, sql: &str) -> Result<(Rows, bool), SqlEnd> {
         let mut collected = Collected::new(Context::of(self)?.call.limits);
         match self.run(sql, &[], &mut collected) {
@@ -139,12 +140,13 @@ impl Database {
         }
     }
 
-    /// Runs one statement to its end, or those that stand for it if it concerns a text index. Returns the number of rows that
-    /// it changed.
+    /// Runs one statement to its end, or those that stand for it if it concerns a text index. Returns the number of
+    /// rows that it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql, self.policy.call.text_rules())) {
             Ok(None) => self.run_plain(sql, params, sink),
-            // What is said about the host's tables must not depend on whether they exist.
+            // A statement that names the host's tables gets the ordinary refusal, which must not depend on whether they
+            // exist.
             _ if refuse_text(sql).is_some() => self.run_plain(sql, params, sink),
             Ok(Some(Rewritten::Search(sql))) => self.run_plain(&sql, params, sink),
             rewritten => {
@@ -161,6 +163,7 @@ impl Database {
         }
     }
 
+    /// Runs a statement as it is written, and then writes the words that it has postponed.
     fn run_plain(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         let ended = self.run_alone(sql, params, sink);
         // A failed statement may leave rows behind (INSERT OR FAIL).
@@ -169,6 +172,7 @@ impl Database {
         indexed.and(ended)
     }
 
+    /// Runs a statement, again with a longer reach whenever it was rolled back for a long value.
     fn run_alone(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         let mut reach = REACH_MIN;
         let ended = loop {
@@ -183,21 +187,22 @@ impl Database {
         ended
     }
 
-    /// Runs a statement with a reach of at least `least`. Returns the number of rows that it changed, or the reach with
-    /// which it must begin again; then all its effects are undone.
+    /// Runs a statement with a reach of at least `reach_min`. Returns `Break` with the number of rows that it changed,
+    /// or `Continue` with the reach with which it must begin again; then all its effects are undone.
     fn run_statement(
         &mut self,
         sql: &str,
         params: &[Value],
         sink: &mut impl Sink,
-        least: i32,
+        reach_min: i32,
     ) -> Result<ControlFlow<u64, i32>, SqlEnd> {
         let mut context = Context::of(self)?;
         let schema = context.schema_size()?;
         let mut compiled = Prepared::new(&mut context, sql);
-        // The compilation may have failed because foreign keys refer to a dropped table.
+        // The authorizer has seen a DROP even if the compilation has failed, which it may have because of foreign keys
+        // that refer to a table that was dropped earlier.
         let without_keys = context.policy.saw_ddl() && drops_without_keys(&context)?;
-        let off = without_keys.then(|| KeysOff::new(context.conn));
+        let keys_off = without_keys.then(|| KeysOff::new(context.conn));
         if without_keys {
             drop(compiled);
             compiled = Prepared::new(&mut context, sql);
@@ -214,12 +219,12 @@ impl Database {
         };
         let altered = context.policy.altered();
         prepared.check_names()?;
-        let reach = weigh(&mut context, &mut prepared, sql, params, schema.longest, least)?;
-        let ran = run(&mut context, prepared, sql, params, sink, reach)?;
-        drop(off);
-        match ran.then {
+        let reach = weigh(&mut context, &mut prepared, sql, params, schema.longest, reach_min)?;
+        let run_result = run(&mut context, prepared, sql, params, sink, reach)?;
+        drop(keys_off);
+        match run_result.then {
             Then::Done => {
-                let changed = judge(&mut context, kind, ran.stepped, &ran.before, resized);
+                let changed = judge(&mut context, kind, run_result.stepped, &run_result.before, resized);
                 if kind.ddl && changed.is_ok() {
                     context.move_offsets(&context.policy.resized(), sql)?;
                 }
@@ -239,7 +244,7 @@ impl Database {
             Then::OverSteps => Err(context.over_steps()),
             // The whole transaction was rolled back, so nothing can begin again.
             Then::RollBack(_) | Then::CallAgain(_) if context.conn.is_autocommit() => {
-                judge(&mut context, kind, ran.stepped, &ran.before, resized).map(ControlFlow::Break)
+                judge(&mut context, kind, run_result.stepped, &run_result.before, resized).map(ControlFlow::Break)
             }
             Then::RollBack(longer) => {
                 self.restore_schema(schema)?;
@@ -247,7 +252,8 @@ impl Database {
             }
             Then::Undone => {
                 self.restore_schema(schema)?;
-                judge(&mut Context::of(self)?, kind, ran.stepped, &ran.before, None).map(ControlFlow::Break)
+                judge(&mut Context::of(self)?, kind, run_result.stepped, &run_result.before, None)
+                    .map(ControlFlow::Break)
             }
             Then::CallAgain(reach) => {
                 context.call.wants_restart = Some(reach.max(context.call.restart_reach.unwrap_or(REACH_MIN)));

@@ -65,7 +65,8 @@ impl Collected {
 
 impl Sink for Collected {
     fn begin(&mut self, statement: &Statement<'_>) {
-        (self.count, self.bytes) = (0, 0);
+        self.count = 0;
+        self.bytes = 0;
         self.rows.values.clear();
         self.rows.columns = statement.column_names().map(str::to_owned).collect();
     }

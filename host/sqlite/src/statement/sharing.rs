@@ -1,4 +1,5 @@
-//! Lets the reads of one state [share](crate::shared) their statements. Each read is charged and noted as if it had run them.
+//! Lets the reads of one state [share](crate::shared) their statements. Each read is charged and noted as if it had run
+//! them.
 
 use crate::{
     connection::Database,
@@ -9,13 +10,13 @@ use crate::{
 };
 
 impl Database {
-    /// Runs equal statements only once, until [`Self::end_sharing`]. All calls until then must be in one read transaction, and
-    /// have the same stamp and limits. Does nothing on a connection that can write.
+    /// Runs equal statements only once, until [`Self::end_sharing`]. All calls until then must be in one read
+    /// transaction, and have the same stamp and limits. Does nothing on a connection that can write.
     pub fn begin_sharing(&mut self) {
         self.shared = (!self.writable).then(Shared::new);
     }
 
-    /// Number of statements since then that did not have to run, and their steps.
+    /// The number of statements since [`Self::begin_sharing`] that did not have to run, and their steps.
     pub fn shared_statements(&self) -> (u64, u64) {
         self.shared.as_ref().map_or((0, 0), |shared| (shared.hits, shared.steps))
     }
@@ -29,21 +30,23 @@ impl Database {
     pub(super) fn query_shared(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
         let Some(key) = key_of(sql, params) else { return self.query_alone(sql, params) };
         if let (Some(shared), Some(call)) = (&mut self.shared, &mut self.call)
-            && let Some((rows, spent)) = shared.get(&key, call.steps_left)
+            && let Some((rows, usage)) = shared.get(&key, call.steps_left)
         {
-            call.steps_left -= spent.steps;
-            self.used.iter_mut().for_each(|all| all.add_all(&spent.used));
+            call.steps_left -= usage.steps;
+            self.used.iter_mut().for_each(|call_marks| call_marks.add_all(&usage.used));
             return Ok(rows.clone());
         }
         let steps_before = self.steps_left();
-        let drawn = self.policy.call.entry.drawn();
-        let earlier = self.used.replace(Used::default());
+        let random_position = self.policy.call.entry.drawn();
+        // The statement's own marks are collected apart from the call's, because the other reads need only those.
+        let earlier_marks = self.used.replace(Used::default());
         let ended = self.query_alone(sql, params);
-        let used = std::mem::replace(&mut self.used, earlier).unwrap_or_default();
-        self.used.iter_mut().for_each(|all| all.add_all(&used));
+        let used = std::mem::replace(&mut self.used, earlier_marks).unwrap_or_default();
+        self.used.iter_mut().for_each(|call_marks| call_marks.add_all(&used));
         let rows = ended?;
         let steps = steps_before.saturating_sub(self.steps_left());
-        if self.policy.call.entry.drawn() == drawn
+        // A statement that has drawn random numbers cannot be shared.
+        if self.policy.call.entry.drawn() == random_position
             && let Some(shared) = &mut self.shared
         {
             shared.keep(key, &rows, Spent { steps, steps_before, used });

@@ -8,15 +8,16 @@ use super::{context::Context, rows::Sink};
 use crate::{connection::Database, cost::meter::STEPS_PER_TICK, errors::SqlEnd};
 
 impl Database {
-    /// Runs a read's statement, and gives each row to the sink. It begins with the longest reach, so it never begins again.
+    /// Runs a read's statement, and gives each row to the sink. It begins with the longest reach, so it never begins
+    /// again.
     pub fn stream(&mut self, sql: &str, sink: &mut impl Sink) -> Result<(), SqlEnd> {
         let reach = Context::of(self)?.call.value_bytes;
         let expanded = self.expanded(sql)?;
         self.run_statement(expanded.as_deref().unwrap_or(sql), &[], sink, reach).map(drop)
     }
 
-    /// Interrupts the host's statements once `cancellation` is canceled. The connection counts no steps from here on, so it must
-    /// not be lent to a guest.
+    /// Interrupts the host's statements once `cancellation` is canceled. The connection counts no steps from here on,
+    /// so it must not be lent to a guest.
     pub fn interrupt_when(&mut self, cancellation: Cancellation) -> SqlResult<()> {
         self.conn.progress_handler(STEPS_PER_TICK as i32, Some(move || cancellation.is_canceled()))
     }

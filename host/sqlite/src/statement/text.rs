@@ -1,4 +1,5 @@
-//! What text indexes need around a statement: its searches written out, and the words that it has [postponed](crate::postponed).
+//! What text indexes need around a statement: its searches written out, and the words that it has
+//! [postponed](crate::postponed).
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -39,9 +40,10 @@ impl Database {
     /// Writes the postponed words, by statements that are checked and charged like the guest's own.
     pub(super) fn index_postponed(&mut self) -> Result<(), SqlEnd> {
         while let Some(((index, row), before)) = self.policy.call.postponed.pop() {
-            let mut found = Collected::new(SqlLimits { rows: 1, result_bytes: u64::MAX, ..SqlLimits::default() });
-            self.run_alone(&words_of_row(&index), &[Value::Integer(row)], &mut found)?;
-            let after = if let [Value::Text(words)] = &found.rows.values[..] { words.as_str() } else { "" };
+            let mut current_words =
+                Collected::new(SqlLimits { rows: 1, result_bytes: u64::MAX, ..SqlLimits::default() });
+            self.run_alone(&words_of_row(&index), &[Value::Integer(row)], &mut current_words)?;
+            let after = if let [Value::Text(words)] = &current_words.rows.values[..] { words.as_str() } else { "" };
             Context::of(self)?.charge((after.len() / COMPARED_BYTES_PER_STEP) as i64);
             for (sql, lists) in changes_of_keys(&index, &before, after) {
                 for keys in lists {

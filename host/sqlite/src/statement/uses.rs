@@ -35,7 +35,8 @@ impl Database {
         self.used.take().unwrap_or_default().into_marks()
     }
 
-    /// Notes a statement that has run. Any row of its tables may be the reason why it has not succeeded.
+    /// Adds the marks of a statement that has run. If it has failed, all rows of its tables count, because any of them
+    /// may be the reason.
     pub(super) fn note(&mut self, sql: &str, params: &[Value], has_succeeded: bool) -> Result<(), SqlEnd> {
         if self.used.is_none() {
             return Ok(());
@@ -43,15 +44,17 @@ impl Database {
         let uses = self.uses(sql)?;
         let used = self.used.get_or_insert_default();
         for (table, key) in uses.iter() {
-            let value = key.as_ref().filter(|_| has_succeeded).and_then(|key| match key {
-                Key::Parameter(place) => params.get(*place),
-                Key::Literal(value) => Some(value),
-            });
+            let value = match key {
+                Some(Key::Parameter(position)) if has_succeeded => params.get(*position),
+                Some(Key::Literal(value)) if has_succeeded => Some(value),
+                _ => None,
+            };
             used.add(table, value.map(borrowed));
         }
         Ok(())
     }
 
+    /// The tables that a statement uses, each with the key by which it finds its rows, or `None` if it may use any row.
     fn uses(&mut self, sql: &str) -> Result<Uses, SqlEnd> {
         if let Some(uses) = self.schema.uses.get(sql) {
             return Ok(Arc::clone(uses));
@@ -61,21 +64,24 @@ impl Database {
         let policy = context.policy;
         let definitions = context.definitions()?;
         let mut tables = Tables::new();
-        let mut whole = Vec::new();
+        let mut fully_read = Vec::new();
         for name in names(sql).into_iter().filter(|name| definitions.has(name)) {
             let columns = policy.as_host(|| columns(conn, &name));
             match columns.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
-                columns if columns.is_empty() => whole.extend(definitions.used(&quote(&name))),
-                columns => drop(tables.insert(name, columns)),
+                // A view has no columns here. All rows of the tables behind it count.
+                columns if columns.is_empty() => fully_read.extend(definitions.used(&quote(&name))),
+                columns => {
+                    tables.insert(name, columns);
+                }
             }
         }
         let mut keys = lookups(sql, &tables);
         keys.remove("sqlite_sequence");
-        whole.extend(tables.into_keys().filter(|table| !keys.contains_key(table)));
-        whole.retain(|name| definitions.has(name));
+        fully_read.extend(tables.into_keys().filter(|table| !keys.contains_key(table)));
+        fully_read.retain(|name| definitions.has(name));
         let keyed =
             keys.into_iter().flat_map(|(table, keys)| keys.into_iter().map(move |key| (table.clone(), Some(key))));
-        let uses: Uses = keyed.chain(whole.into_iter().map(|table| (table, None))).collect();
+        let uses: Uses = keyed.chain(fully_read.into_iter().map(|table| (table, None))).collect();
         if self.schema.uses.len() >= CACHED_MAX {
             self.schema.uses.clear();
         }

@@ -56,9 +56,12 @@ fn expand(sql: &str, number: Option<u64>) -> Result<String, String> {
     while let Some(at) = rest.find('{') {
         let (before, after) = rest.split_at(at);
         out.push_str(before);
-        let inside = after.get(1..).unwrap_or_default();
-        let inside =
-            inside.find(['{', '}']).and_then(|end| inside.get(..end).filter(|_| inside[end..].starts_with('}')));
+        let rest_after_brace = after.get(1..).unwrap_or_default();
+        // Only innermost braces are expanded, so the next brace must be a closing one.
+        let inside = match rest_after_brace.find(['{', '}']) {
+            Some(end) if rest_after_brace[end..].starts_with('}') => rest_after_brace.get(..end),
+            _ => None,
+        };
         let put = match inside {
             Some("nul") => Some("\0".to_owned()),
             Some("i") => Some(number.ok_or("{i} stands for the number of a repeated statement")?.to_string()),

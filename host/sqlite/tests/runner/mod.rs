@@ -185,8 +185,8 @@ impl Runner {
     fn apply(&mut self, statements: Vec<Statement>, reply: Reply) -> Result<Report> {
         self.entries += 1;
         let i = self.entries;
-        let own = Stamp { time_us: 1_000_000 + i, entropy: (i.wrapping_mul(0x9e37_79b9_7f4a_7c15), i) };
-        self.newest = self.stamp.unwrap_or(own);
+        let default_stamp = Stamp { time_us: 1_000_000 + i, entropy: (i.wrapping_mul(0x9e37_79b9_7f4a_7c15), i) };
+        self.newest = self.stamp.unwrap_or(default_stamp);
         if !self.world.is_open() {
             match self.way {
                 Way::AsWritten => (),
@@ -195,10 +195,10 @@ impl Runner {
             }
         }
         let entry = self.entry(statements, reply);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let report = self.world.apply(entry)?;
-        let took = begun.elapsed().as_secs();
-        if took > SECONDS_MAX { Err(format!("it took {took} seconds")) } else { Ok(report) }
+        let seconds = started_at.elapsed().as_secs();
+        if seconds > SECONDS_MAX { Err(format!("it took {seconds} seconds")) } else { Ok(report) }
     }
 
     /// Runs one statement, in a call of its own or as a part of the open one.
@@ -235,25 +235,25 @@ impl Runner {
 
     fn single(&mut self, line: &str, number: Option<u64>, tags: &Tags) -> Result<String> {
         let (sql, params) = language::statement(line, number)?;
-        let named = |name| tags.has(name);
+        let has_tag = |name| tags.has(name);
         let mut answers: Vec<(&str, String)> = Vec::new();
-        let none = !named("read") && !HOWS.into_iter().any(|(name, _)| named(name));
+        let has_no_method = !has_tag("read") && !HOWS.into_iter().any(|(name, _)| has_tag(name));
         for (name, how) in HOWS {
-            if named(name) || (none && by_first_word(&sql) == how) {
+            if has_tag(name) || (has_no_method && by_first_word(&sql) == how) {
                 let statement = Statement { how, sql: sql.clone(), params: params.clone() };
-                let reply = if named("kept") { Reply::Succeeds } else { Reply::AsTheStatements };
+                let reply = if has_tag("kept") { Reply::Succeeds } else { Reply::AsTheStatements };
                 let report = self.apply(vec![statement], reply)?;
                 answers.push((name, describe(&report, tags)));
             }
         }
-        if named("read") {
+        if has_tag("read") {
             if !self.begun {
                 self.settle()?;
             }
             let entry = self.entry(vec![Statement { how: How::Query, sql, params }], Reply::AsTheStatements);
-            let (outcomes, steps) = self.world.read(&entry, named("canceled"))?;
+            let (outcomes, steps) = self.world.read(&entry, has_tag("canceled"))?;
             let mut answer = joined(&outcomes, tags);
-            if named("steps") {
+            if has_tag("steps") {
                 answer.push_str(&format!(" ({steps} steps)"));
             }
             answers.push(("read", answer));
@@ -305,10 +305,10 @@ fn numbers(words: &[String]) -> Result<Vec<(&str, u64)>> {
         let (name, value) = word.split_once('=')?;
         Some((name.len(), value.replace('_', "").parse::<u64>().ok()?))
     };
-    let mut found = Vec::new();
+    let mut pairs = Vec::new();
     for word in words {
         let (name, value) = number(word).ok_or_else(|| format!("{word} is no NAME=NUMBER"))?;
-        found.push((word.get(..name).unwrap_or_default(), value));
+        pairs.push((word.get(..name).unwrap_or_default(), value));
     }
-    Ok(found)
+    Ok(pairs)
 }

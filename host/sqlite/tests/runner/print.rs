@@ -15,7 +15,7 @@ const SHOWN_ROWS_MAX: usize = 40;
 pub fn outcome(outcome: &Outcome, columns: bool) -> String {
     match outcome {
         Outcome::Changed(count) => format!("{count} changed"),
-        Outcome::Rows(found) => rows(found, columns),
+        Outcome::Rows(result) => rows(result, columns),
         Outcome::Told(StoreError::Constraint(why)) => format!("constraint: {why}"),
         Outcome::Told(StoreError::Invalid(why)) => format!("invalid: {why}"),
         Outcome::Told(StoreError::Denied(why)) => format!("denied: {why}"),
@@ -26,14 +26,14 @@ pub fn outcome(outcome: &Outcome, columns: bool) -> String {
     }
 }
 
-fn rows(found: &Rows, columns: bool) -> String {
-    let width = found.columns.len().max(1);
+fn rows(result: &Rows, columns: bool) -> String {
+    let width = result.columns.len().max(1);
     let mut lines = Vec::new();
     if columns {
-        lines.push(format!("[{}]", found.columns.join(" | ")));
+        lines.push(format!("[{}]", result.columns.join(" | ")));
     }
-    let count = found.values.len() / width;
-    for row in found.values.chunks(width).take(SHOWN_ROWS_MAX) {
+    let count = result.values.len() / width;
+    for row in result.values.chunks(width).take(SHOWN_ROWS_MAX) {
         lines.push(row.iter().map(value).collect::<Vec<_>>().join(" | "));
     }
     match count {

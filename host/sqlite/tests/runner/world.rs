@@ -215,10 +215,12 @@ impl World {
         self.host("SAVEPOINT _telegraft_entry")?;
         let (outcomes, steps) = self.call(entry)?;
         let writer = self.writer()?;
-        let mut end = match entry.reply.is_success(&outcomes) {
-            true if writer.violates_foreign_keys() => End::ForeignKeys,
-            true => End::Done,
-            false => End::Undone,
+        let mut end = if !entry.reply.is_success(&outcomes) {
+            End::Undone
+        } else if writer.violates_foreign_keys() {
+            End::ForeignKeys
+        } else {
+            End::Done
         };
         let effects = writer.effects();
         let mut hasher = blake3::Hasher::new();
@@ -332,12 +334,12 @@ fn check_references(database: &mut Database, outcomes: &mut Vec<Outcome>) -> Res
     }
 }
 
-/// Runs the statements of one call. With `to_the_first`, stops after the first one that fails.
-fn run(database: &mut Database, statements: &[Statement], to_the_first: bool) -> Result<Vec<Outcome>, Fault> {
+/// Runs the statements of one call. With `stops_at_failure`, stops after the first one that fails.
+fn run(database: &mut Database, statements: &[Statement], stops_at_failure: bool) -> Result<Vec<Outcome>, Fault> {
     let mut outcomes = Vec::new();
-    let mut over = false;
+    let mut has_stopped = false;
     for Statement { how, sql, params } in statements {
-        if over {
+        if has_stopped {
             outcomes.push(Outcome::NotRun);
             continue;
         }
@@ -349,11 +351,11 @@ fn run(database: &mut Database, statements: &[Statement], to_the_first: bool) ->
         outcomes.push(match answer {
             Ok(outcome) => outcome,
             Err(SqlEnd::Guest(error)) => {
-                over = to_the_first;
+                has_stopped = stops_at_failure;
                 Outcome::Told(error)
             }
             Err(SqlEnd::Ended(Ended::Rejected(rejection))) => {
-                over = true;
+                has_stopped = true;
                 Outcome::Ended(rejection)
             }
             Err(SqlEnd::Ended(Ended::Fault(fault))) => return Err(fault.into()),
