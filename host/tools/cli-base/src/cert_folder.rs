@@ -1,4 +1,4 @@
-//! A folder with two CAs, and the certificates that they have issued. Owns its layout:
+//! A folder with two CAs, and the certificates that they have issued. This is its layout:
 //!
 //! ```text
 //! client-ca.pem, client-ca.key    the CA for the client port: it signs clients, and what hosts present to them

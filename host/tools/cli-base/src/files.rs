@@ -1,5 +1,5 @@
-//! The files that commands read and write. Owns the failure of one that cannot be read, and where the name of an output
-//! leads.
+//! The files that commands read and write. The name of an output may lead to a file that can be replaced, or to a
+//! stream such as a pipe, which must be written in place.
 
 use std::{
     fs::{self, File},

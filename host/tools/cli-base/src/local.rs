@@ -333,6 +333,7 @@ impl LocalCluster {
             connection.status(false).await.ok()
         }))
         .await;
+        // Each host's id, with its view of the machine. A host that does not answer has `None`, and so knows no leader.
         let machine = |status: &Option<telegraft_proto::v1::HostStatus>| {
             let status = status.as_ref()?;
             Some((status.host_id, status.machines.first()?.clone()))

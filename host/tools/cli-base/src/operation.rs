@@ -1,5 +1,5 @@
-//! A change that a command asks of the cluster. Owns what the user sees while the command waits for it, and what the
-//! user is told to do if its outcome is unknown.
+//! Wraps a call that changes the cluster. An [`Operation`] shows progress while the command waits for the call, and has
+//! the advice for the case that the call's outcome is unknown.
 
 use std::{
     convert::Infallible,
@@ -44,7 +44,7 @@ pub struct Operation {
     limit_advice: Option<&'static str>,
     /// Shows the progress on a terminal, instead of a spinner.
     bar: Option<ProgressBar>,
-    /// What the bar counts, if the lines of progress tell its position.
+    /// What the bar counts, if the lines of progress include its position.
     unit: Option<&'static str>,
 }
 

@@ -63,7 +63,7 @@ impl StopSignals {
 ///
 /// # Errors
 ///
-/// Those of `work` and of [`StopSignals::without_hangup`], and `stopped`.
+/// Fails if `work` does, if a signal arrives, or if the signal handlers cannot be installed.
 pub async fn unless_stopped<T>(
     work: impl Future<Output = Result<T, Failure>>,
     stopped: impl FnOnce() -> Failure,

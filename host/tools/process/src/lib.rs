@@ -55,7 +55,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// If the system does not tell.
+    /// If the system cannot report the state of the process.
     pub fn reap(&mut self) -> io::Result<Option<ExitStatus>> {
         let status = self.0.as_mut().map(Child::try_wait).transpose()?.flatten();
         self.0.take_if(|_| status.is_some());

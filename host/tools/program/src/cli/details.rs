@@ -1,4 +1,4 @@
-//! The modules and sizes of machines. Hosts tell them from memory, so no database is opened.
+//! The modules and sizes of machines. Hosts answer from memory, so no database is opened.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -41,7 +41,7 @@ const COPY_INTERVAL: Duration = Duration::from_millis(200);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of snapshots that are asked for at once. Those of one host wait for each other.
+/// Number of snapshots that are requested at once. It is small, because the snapshots of one host wait for each other.
 const SNAPSHOTS_AT_ONCE: usize = 4;
 /// The headings of the [`cells`].
 pub const HEADINGS: [&str; 3] = ["machine", "replicas", "voters"];

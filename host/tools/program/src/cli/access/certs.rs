@@ -235,7 +235,8 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
         let content = ca.revoking(certificate)?;
         let holders = [HOSTS, CLIENTS].into_iter().filter_map(|kind| fs::read_dir(root.join(kind)).ok()).flatten();
         let copies = holders.flatten().filter_map(|holder| Some(holder.path().join(path.file_name()?)));
-        // A copy that someone has changed is left alone.
+        // Each holder's folder has a copy of the CA's file, which gets the new revocation list too. A copy that someone
+        // has changed is left alone.
         for copy in copies.filter(|copy| Pem::read(copy).is_ok_and(|copy| copy.bytes() == ca.file.bytes())) {
             replace(&copy, &content)?;
         }

@@ -107,6 +107,7 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<Stri
 /// they disagree, and returns these as JSON.
 pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<Value> {
     let replaced: BTreeSet<&str> = arriving.iter().map(|one| one.replaces).collect();
+    // The running machines of a prefix that the restore replaces, or those that it does not.
     let running = async |prefix: &str, is_replaced: bool| {
         let names = machines::all(connection, prefix).await.unwrap_or_default().into_iter().map(|machine| machine.name);
         names.filter(|name| replaced.contains(name.as_str()) == is_replaced).collect::<Vec<_>>()

@@ -20,7 +20,8 @@ use tonic::Code;
 use super::failures::{plain, warn};
 use crate::cli::many::{Selection, some_of};
 
-/// How long a backup waits for the projects. That of one machine needs no majority of the directory.
+/// How long a backup waits for the list of projects. The wait is short, because the backup of one machine must also
+/// work while the directory has no majority.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// After a backup: prints a note for each project of the saved machines that has uploaded files, because a backup does
@@ -104,8 +105,9 @@ async fn active_modules(
     Ok(active)
 }
 
-/// Adjusts the saved records of projects for a restore to a point in time. A record may describe a deployment that the
-/// restored machines had not got yet, and is then taken back by one deployment.
+/// Adjusts the saved records of projects for a restore to a point in time. A record from hosts without revisions may
+/// describe a deployment that the restored machines had not got yet. If only the deployment before has their modules,
+/// the record is changed to that one.
 pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<(), Failure> {
     for rule in &mut saved.rules {
         if let Some(project) = project_of(rule).filter(may_be_newer)

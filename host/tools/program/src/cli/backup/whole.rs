@@ -147,11 +147,13 @@ async fn look(connection: &Connection, plan: &Plan) -> Result<Before, Failure> {
     Ok(Before::new(plan, all, has_empty_main, is_being_filled))
 }
 
-/// Restores what the plan has. It must be [aligned](moment::align) if that includes the machines.
+/// Restores the machines and records of a plan, as far as `options` asks for them. If machines are restored, the plan
+/// must be [aligned](moment::align). The result may include machines that have failed.
 ///
 /// # Errors
 ///
-/// If no machine was tried, or the command was interrupted. Says how to continue.
+/// Fails if something goes wrong before the first machine is tried, or if the command is interrupted. The message says
+/// how to continue.
 pub async fn run<'p>(
     connection: &Connection,
     plan: &'p Plan,
@@ -184,7 +186,7 @@ pub async fn run<'p>(
     confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)
         .await?;
 
-    let record_steps = options.records.then(|| records::steps(plan)).flatten();
+    let record_steps = if options.records { records::steps(plan) } else { None };
     let mut report = Report::default();
     // The records that machines need come first. A continued restore has replaced these already.
     if let Some([first, _]) = &record_steps {
@@ -211,7 +213,7 @@ pub async fn run<'p>(
     };
     let (mut outcomes, rest) = tokio::select! {
         restored = restore => restored,
-        // The caller ends at these signals too, but cannot say how to continue.
+        // The caller handles these signals too, but only this function knows the command that continues.
         () = signals.wait() => return Err(with_advice(Failure::refused("interrupted"), &options)),
     };
     if options.machines {
@@ -348,7 +350,8 @@ impl RestoreSteps<'_> {
         let Self { connection, plan, compiler, options } = self;
         let Options { force, hold, .. } = options;
         let Planned { name, replicas, origin, former_names, .. } = machine;
-        // While machines are replaced one after the other, those that are not replaced yet must not call the restored ones.
+        // While machines are replaced one after the other, those that are not replaced yet must not call the restored
+        // ones.
         let holds_incoming = options.replace && plan.machines.len() > 1;
         let wanted =
             Wanted { name, replicas: *replicas, hold, shows_progress: false, origin, former_names, holds_incoming };

@@ -161,7 +161,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         None => args.example.map(|example| Bytes::from_static(example.bytes())),
     };
     let bytes_before = bytes_in(&args.data);
-    // Without a watcher nothing is built again, so this ends the tools.
+    // Tools stay running between builds. Without a watcher there is no further build, and this ends them.
     drop(tools);
     let mut cluster = start(args, &ports, project.as_ref())?;
 
@@ -225,7 +225,7 @@ fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Resu
     let data = absolute(&args.data);
     write_test_users(&data, &project.map(ProjectFile::test_users).transpose().map_err(mistake)?.unwrap_or_default())?;
     changes::forget_compiled(&data);
-    // Tests have their own folder of compiled modules, which all their hosts share.
+    // If the environment already names a folder for compiled modules, as in tests, the hosts keep that one.
     if telegraft_wasm::folder_of_tests().is_none() {
         let compiled = data.join(changes::COMPILED);
         if fs::create_dir_all(&compiled).is_ok() {

@@ -95,7 +95,8 @@ impl Reads {
         }
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let is_doc_or_test = file.extension().is_some_and(|ending| ending == "md") || name.contains(".test.");
-        // A pattern or a tool may find a new file, and a.ts hides a.js or a/index.ts from an import.
+        // A new file may become a source without an edit elsewhere: a pattern or a tool may find it, and a new `a.ts`
+        // takes precedence over `a.js` or `a/index.ts` in an import.
         let is_like_source = self.read.iter().any(|source| source.extension() == file.extension())
             || file.extension().is_some_and(|ending| IMPLIED.iter().any(|implied| ending == *implied));
         let is_setting = Sources::is_lock(file) || SETTINGS.iter().any(|setting| file == Path::new(setting));

@@ -1,5 +1,4 @@
-//! What people and programs are told about a SQLite file: its problems with what helps against them, or what was
-//! imported.
+//! The report of the import of a SQLite file: the file's problems with their remedies, or what was imported.
 
 use std::{collections::BTreeSet, env, error::Error, path::Path};
 

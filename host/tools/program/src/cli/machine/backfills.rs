@@ -206,8 +206,8 @@ fn is_invalid(status: &tonic::Status) -> bool {
     Refusal::from_status(status).is_some_and(|refusal| refusal.cause == Cause::StatementInvalid)
 }
 
-/// The alarm of the next step, and whether the machine's alarms are held. The parked alarms are searched first: they
-/// are few, and an alarm that is not parked is among the earliest of the whole list.
+/// The alarm of the next step, and whether the machine's alarms are held. The parked alarms are searched first. If the
+/// alarm is not parked, it is among the earliest of the whole list, so that search ends soon.
 async fn find_alarm(connection: &Connection) -> Result<(Option<Alarm>, bool), Failure> {
     for only_parked in [true, false] {
         let mut next = Some(String::new());

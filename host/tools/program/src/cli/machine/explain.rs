@@ -93,8 +93,8 @@ fn callee(ExplainedOutput { kind, name, .. }: &ExplainedOutput) -> Option<(&str,
 }
 
 /// Fetches the methods that the entry calls in other machines, so that these requests can be decoded. A module's
-/// descriptors leave out the services that it imports, so the receiving machines are asked. One that refuses is left
-/// out.
+/// descriptors leave out the services that it imports, so the receiving machines are asked. A machine that refuses is
+/// left out.
 async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], own_methods: &[Method]) -> Vec<Method> {
     let unknown =
         outputs.iter().filter_map(callee).filter(|(_, name)| own_methods.iter().all(|method| method.name != *name));

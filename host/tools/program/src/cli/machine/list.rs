@@ -27,7 +27,7 @@ pub struct ListArgs {
     prefix: String,
 }
 
-/// Lists the machines. One that does not answer is listed without its module and size.
+/// Lists the machines. A machine that does not answer is listed without its module and size.
 ///
 /// # Errors
 ///

@@ -329,8 +329,8 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
     }
 }
 
-/// Says how long writes would wait for the activation, even for one that is refused. Hosts of earlier releases do not
-/// tell.
+/// Says how long writes would wait for the activation, even if it is refused. `None` for a host of an earlier release,
+/// which does not report that.
 fn wait_text(report: &DryRunReport) -> Option<String> {
     let wait = elapsed(report.wait_us.saturating_mul(1_000));
     let advice = if report.wait_us < LONG_WAIT_US {

@@ -95,6 +95,7 @@ struct Fetched {
 /// Prints the newest lines, and with `--follow` all later ones.
 pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(), Failure> {
     let mut each_host = EachHost::<Known>::find(target, &args.which).await?;
+    // The keys of the commands' lines that were shown. `order` has the same keys, the oldest first.
     let mut shown = BTreeSet::new();
     let mut order = VecDeque::new();
     let mut is_first = true;

@@ -411,6 +411,7 @@ impl Verdict {
 
     /// Checks all machines except the one that is shown, and names those with problems in a single sentence.
     fn look_at_others(&mut self, replies: &[Seen]) {
+        // The one sentence about these machines counts as transient only if all of their problems are.
         let mut may_pass = true;
         let mut others = Vec::new();
         let mut leaderless = Vec::new();
@@ -418,6 +419,7 @@ impl Verdict {
             let mut other = Self::default();
             other.look_at_machine(replies, name);
             may_pass &= other.troubles.len() == other.passing;
+            // A problem that the shown machine has too, such as a stalled disk, is reported already.
             if other.troubles.iter().any(|trouble| !self.troubles.contains(trouble)) {
                 others.push(name);
                 leaderless.extend(other.leader.is_none().then_some(name));

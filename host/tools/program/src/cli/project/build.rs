@@ -55,8 +55,8 @@ fn plain(path: &Path) -> PathBuf {
 }
 
 impl Builder {
-    /// Checks and builds a project. All modules are built, since they may import any file. One that has not changed
-    /// keeps its digest.
+    /// Checks and builds a project. All modules are built each time, because a module may import any file. A module
+    /// whose sources have not changed keeps its digest.
     pub fn build(&mut self, file: &ProjectFile, for_dev: bool, output: Output) -> Result<(Wanted, Files), Failure> {
         self.modules.clear();
         check(file)?;

@@ -197,7 +197,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     };
     let mut files = Files::default();
     if args.revision.is_some() {
-        // The revision has its modules and its page already. Only the values that it does not store are sent again.
+        // The revision has its modules and its page already. Only the hidden values, such as secrets, are sent again.
         request.values = file::wanted(&file, Built::default(), false)?.values;
     } else if !args.rollback {
         let can_ask_user = !output.json && std::io::stdin().is_terminal();
@@ -242,8 +242,8 @@ fn note_environments(file: &ProjectFile) {
     }
 }
 
-/// Warns if the host lets callers in who have not signed in. One that does not answer is left for the submission to
-/// report.
+/// Warns if the host admits callers who have not signed in. If the host does not answer, the submission reports that
+/// later.
 async fn warn_if_open(target: &Target) {
     let Ok(connection) = target.connect().await else { return };
     if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {

@@ -33,7 +33,8 @@ pub fn plan_json(plan: &DeployPlan) -> Value {
 /// A deployment for programs.
 pub fn to_json(submitted: &Submitted) -> Value {
     let mut shown = plan_json(&submitted.plan);
-    (shown["urls"], shown["revision"]) = (urls(submitted).into(), submitted.number().into());
+    shown["urls"] = urls(submitted).into();
+    shown["revision"] = submitted.number().into();
     shown["owed"] = submitted.owed.clone().into();
     shown
 }

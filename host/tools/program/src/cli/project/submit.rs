@@ -186,7 +186,7 @@ fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
     let message = format!("{what} {verb}: {}", marked_lines(&why_of(end)));
     let code = if end.code == 0 { Code::FailedPrecondition } else { Code::from(end.code) };
     let refused = Failure::of_status(&what, &Status::with_details(code, "", end.details.clone()));
-    // The end of a revision comes from a host, so the cluster was reached.
+    // The end of a revision comes from a host, so the cluster was reached even if the failed call says otherwise.
     let kind = if number.is_some() { Kind::Refused } else { refused.kind };
     let mut failure = Failure { kind, message, ..refused };
     failure.details.message.clone_from(&failure.message);

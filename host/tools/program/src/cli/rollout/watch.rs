@@ -56,8 +56,8 @@ async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<
     loop {
         let is_over = known.state() != State::Running;
         match get(&hosts[0], known.number, is_over).await {
-            // A rollout gets a new turn when it is resumed. A host that is behind may still report the end of an
-            // earlier turn.
+            // A rollout gets a new turn when it is resumed or rolled back. A host that is behind may still report the
+            // end of an earlier turn.
             Ok(current) if current.turn >= known.turn => {
                 if is_over && current.state() != State::Running {
                     return Ok(current);

@@ -1,4 +1,5 @@
-//! Sends the batches of an import, one at a time. Owns the retries, and what is known to be imported.
+//! Sends the batches of an import, one at a time and with retries, and keeps track of which rows are known to be
+//! imported.
 
 use std::{
     collections::BTreeSet,

@@ -128,7 +128,8 @@ fn a_machine_that_has_halted_is_trouble_and_shows_in_its_row() {
 #[test]
 fn hosts_that_wait_for_an_upgrade_are_a_problem_only_if_no_other_serves() {
     let waits = |machine: &mut MachineStatus| {
-        (machine.halted, machine.changes_engine) = ("it waits for the others".into(), true);
+        machine.halted = "it waits for the others".into();
+        machine.changes_engine = true;
     };
     let upgraded = || with(host(2, Role::Follower, 3, 4), waits);
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), upgraded()], MAIN_NAME);
@@ -142,7 +143,8 @@ fn a_host_with_another_processor_is_not_told_to_wait_for_an_upgrade() {
     let of = |id, role, engine: String| {
         with(host(id, role, 3, 10), |machine| {
             machine.changes_engine = id == 2;
-            (machine.halted, machine.engine) = (if id == 2 { "upgrade them" } else { "" }.into(), engine);
+            machine.halted = if id == 2 { "upgrade them" } else { "" }.into();
+            machine.engine = engine;
         })
     };
     let own = telegraft_machine::engine_name();
@@ -159,7 +161,9 @@ fn an_upgrade_that_differing_replicas_hold_up_is_not_blamed_on_the_engine() {
     let advice = |replicas: [(u64, bool); 3]| {
         let waiting = |(id, (applied, unsettled)): (u64, (u64, bool))| {
             with(host(id, if id == 1 { Role::Leader } else { Role::Follower }, 3, applied), |machine| {
-                (machine.halted, machine.changes_engine, machine.unsettled) = ("it waits".into(), true, unsettled);
+                machine.halted = "it waits".into();
+                machine.changes_engine = true;
+                machine.unsettled = unsettled;
             })
         };
         let replies: Vec<Seen> = (1..).zip(replicas).map(waiting).collect();
@@ -178,7 +182,8 @@ fn an_upgrade_that_differing_replicas_hold_up_is_not_blamed_on_the_engine() {
 fn effects_are_compared_at_equal_indexes_of_machines_that_have_not_halted() {
     let of = |id, digest: &str, applied, halted: &str| {
         with(host(id, Role::Follower, 3, applied), |machine| {
-            (machine.effect_digest, machine.halted) = (digest.into(), halted.into());
+            machine.effect_digest = digest.into();
+            machine.halted = halted.into();
         })
     };
     let troubles = |replies: &[Seen]| Verdict::of(replies, MAIN_NAME).troubles.join("\n");
@@ -218,7 +223,8 @@ fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
 fn other_machines_without_a_leader_are_named() {
     let main_leads = |id, role| {
         with_other(host(id, role, 3, 10), "orders", |machine| {
-            (machine.role, machine.leader_id) = (Role::Candidate.into(), 0);
+            machine.role = Role::Candidate.into();
+            machine.leader_id = 0;
         })
     };
     let verdict = Verdict::of(&[main_leads(1, Role::Leader), main_leads(2, Role::Follower)], MAIN_NAME);
@@ -295,7 +301,8 @@ fn a_row_has_a_cell_for_each_heading() {
 fn every_replica_that_should_vote_must_run_and_vote() {
     let troubles = |voters: &[u64], second: Seen| {
         let leader = with(host(1, Role::Leader, 3, 10), |machine| {
-            (machine.voters, machine.wanted_voters) = (voters.to_vec(), vec![1, 2]);
+            machine.voters = voters.to_vec();
+            machine.wanted_voters = vec![1, 2];
         });
         let verdict = Verdict::of(&[leader, second], MAIN_NAME);
         assert_eq!(verdict.passing, verdict.troubles.len());
