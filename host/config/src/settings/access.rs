@@ -72,7 +72,8 @@ impl Default for AccessSettings {
             jwt_grants: Vec::new(),
             jwt_grants_claim: String::new(),
             jwt_claims: Vec::new(),
-            // Several elections fit into the half of it in which a host renews its confirmation.
+            // A host renews its confirmation of the credentials within half of this time. That half is long enough for
+            // several elections.
             revocation_time: Duration::from_secs(10),
             expiry_alarm: Duration::from_hours(30 * 24),
             issuers: Vec::new(),
@@ -86,6 +87,7 @@ impl AccessSettings {
         self.unnamed_issuer().into_iter().chain(self.issuers.iter().cloned())
     }
 
+    /// The issuer that the keys `access.jwt_…` describe. It has no name. `None` if none of the keys that identify it is set.
     fn unnamed_issuer(&self) -> Option<IssuerSettings> {
         let is_set = [&self.jwt_issuer, &self.jwt_audience, &self.jwt_keys_url].iter().any(|text| !text.is_empty());
         (is_set || !self.jwt_keys_file.as_os_str().is_empty()).then(|| IssuerSettings {
@@ -105,14 +107,14 @@ impl AccessSettings {
     /// Every broken rule, with the key to change.
     pub(super) fn broken_rules(&self) -> Vec<(&'static str, String)> {
         let mut broken: Vec<_> = broken_grants(&self.anonymous).map(|why| ("access.anonymous", why)).collect();
-        let mut earlier = Vec::from_iter(self.unnamed_issuer());
-        match earlier.first() {
+        let mut earlier_issuers = Vec::from_iter(self.unnamed_issuer());
+        match earlier_issuers.first() {
             Some(unnamed) => broken.extend(unnamed.broken_rules()),
             None => broken.extend(broken_grants(&self.jwt_grants).map(|why| ("access.jwt_grants", why))),
         }
         for issuer in &self.issuers {
-            broken.extend(issuer.broken_in_list(&earlier).into_iter().map(|why| ("access.issuers", why)));
-            earlier.push(issuer.clone());
+            broken.extend(issuer.broken_in_list(&earlier_issuers).into_iter().map(|why| ("access.issuers", why)));
+            earlier_issuers.push(issuer.clone());
         }
         if self.issuers.len() > ISSUERS_MAX {
             broken.push(("access.issuers", format!("has at most {ISSUERS_MAX} issuers")));

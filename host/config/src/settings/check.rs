@@ -82,6 +82,7 @@ impl Findings {
     }
 }
 
+/// Checks the cluster's name, this host's id, the addresses that it advertises or joins, and its data folder.
 fn identity(settings: &Settings, findings: &mut Findings) {
     let name = &settings.cluster;
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
@@ -116,17 +117,19 @@ fn identity(settings: &Settings, findings: &mut Findings) {
 }
 
 fn listeners(settings: &Settings, findings: &mut Findings) {
-    let all: [(&'static str, SocketAddr); 3] = [
+    // Each listener is compared with those before it, so that a conflict is reported once.
+    let addresses: [(&'static str, SocketAddr); 3] = [
         ("client_listen", settings.client_listen),
         ("peer_listen", settings.peer_listen),
         ("http_listen", settings.http_listen),
     ];
-    for (position, (key, address)) in all.iter().enumerate() {
-        for (earlier_key, earlier) in all.iter().take(position) {
+    for (position, (key, address)) in addresses.iter().enumerate() {
+        for (earlier_key, earlier) in addresses.iter().take(position) {
             // A wildcard occupies the port on every address. Port 0 lets the system choose, so it
             // never conflicts.
-            let same = address.ip() == earlier.ip() || address.ip().is_unspecified() || earlier.ip().is_unspecified();
-            if same && address.port() == earlier.port() && address.port() != 0 {
+            let shares_ip =
+                address.ip() == earlier.ip() || address.ip().is_unspecified() || earlier.ip().is_unspecified();
+            if shares_ip && address.port() == earlier.port() && address.port() != 0 {
                 findings
                     .push(&[key, earlier_key], format!("{address} uses the same port as {earlier_key} ({earlier})"));
             }
@@ -186,6 +189,7 @@ fn reachable(address: &str) -> Result<(), &'static str> {
     }
 }
 
+/// Checks the durations of consensus, machines and requests, and how they relate to each other.
 fn times(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     if raft.tick < Duration::from_millis(1) || raft.tick > Duration::from_secs(1) {
@@ -279,11 +283,13 @@ fn lease(settings: &Settings, findings: &mut Findings) {
     }
 }
 
+/// Checks that each number is in its range, and that the limits of consensus leave room for the largest message.
 fn bounds(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     let requests = &settings.requests;
     let machine = &settings.machine;
     let snapshots = &settings.snapshots;
+    // The key, its value, its minimum and its maximum.
     let numbers: [(&'static str, u64, u64, u64); 25] = [
         ("raft.message_bytes_max", raft.message_bytes_max, 1024, 64 << 20),
         ("raft.inflight_messages_max", raft.inflight_messages_max as u64, 1, 65_536),
@@ -311,9 +317,9 @@ fn bounds(settings: &Settings, findings: &mut Findings) {
         ("backups.interval", settings.backups.interval.as_secs(), 1, u64::MAX),
         ("backups.kept", settings.backups.kept as u64, 1, 100_000),
     ];
-    for (key, value, least, most) in numbers {
-        if value < least || value > most {
-            findings.push(&[key], format!("must be {least} to {most}, but is {value}"));
+    for (key, value, min, max) in numbers {
+        if value < min || value > max {
+            findings.push(&[key], format!("must be {min} to {max}, but is {value}"));
         }
     }
     if requests.payload_bytes_max.saturating_add(ENTRY_OVERHEAD) > raft.uncommitted_bytes_max {

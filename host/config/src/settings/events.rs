@@ -48,9 +48,15 @@ impl EventSettings {
             ("events.subscriber_bytes_max", self.subscriber_bytes_max, 1 << 10, 64 * MIB),
             ("events.memory_max", self.memory_max, MIB, 1 << 40),
         ];
-        let wrong = numbers.into_iter().filter(|(_, value, least, most)| value < least || value > most);
-        let wrong = wrong.map(|(key, value, least, most)| (key, format!("must be {least} to {most}, but is {value}")));
-        let is_time = (Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&self.slow_time);
-        wrong.chain((!is_time).then(|| ("events.slow_time", "must be 1s to 24h".to_owned()))).collect()
+        let mut mistakes = Vec::new();
+        for (key, value, min, max) in numbers {
+            if value < min || value > max {
+                mistakes.push((key, format!("must be {min} to {max}, but is {value}")));
+            }
+        }
+        if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&self.slow_time) {
+            mistakes.push(("events.slow_time", "must be 1s to 24h".to_owned()));
+        }
+        mistakes
     }
 }

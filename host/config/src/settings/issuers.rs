@@ -37,12 +37,12 @@ pub struct IssuerSettings {
     pub claims: Vec<String>,
 }
 
-/// How a URL from which keys may be fetched is protected.
+/// What keeps the network from changing the answer of a URL, such as one from which keys are fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeysRoute {
-    /// It has TLS.
+    /// The URL uses TLS.
     Https,
-    /// It has none, but it stays on this computer.
+    /// The URL uses no TLS, but its requests stay on this computer.
     Loopback,
 }
 
@@ -67,12 +67,13 @@ impl IssuerSettings {
         if self.name.is_empty() { subject.to_owned() } else { format!("{}:{subject}", self.name) }
     }
 
-    /// How a message names one of these settings.
+    /// How a message names the setting `field` of this issuer: `access.jwt_audience`, or "`audience` in access.issuers".
     pub fn key(&self, field: &str) -> String {
         if self.name.is_empty() { format!("access.jwt_{field}") } else { format!("`{field}` in access.issuers") }
     }
 
-    /// Every broken rule, with the key that has it for the issuer without a name.
+    /// Every broken rule, with the key to change. The keys have the form `access.jwt_…`, which is right for the issuer
+    /// without a name. [`Self::broken_in_list`] rewrites them for the other issuers.
     pub(super) fn broken_rules(&self) -> Vec<(&'static str, String)> {
         const URL: &str = "an https URL without a password (http only on loopback)";
         let has_file = !self.keys_file.as_os_str().is_empty();

@@ -192,11 +192,12 @@ fn kind(value: &toml::Value) -> &'static str {
     }
 }
 
-fn string<'a>(input: &Input<'a>, wanted: &str) -> Result<&'a str, String> {
+/// The input as a string. `expected` describes the right kind of value, for the message about a TOML value of another type.
+fn string<'a>(input: &Input<'a>, expected: &str) -> Result<&'a str, String> {
     match input {
         Input::Text(text) => Ok(text),
         Input::Toml(toml::Value::String(text)) => Ok(text),
-        Input::Toml(other) => Err(format!("must be {wanted}, not {}", kind(other))),
+        Input::Toml(other) => Err(format!("must be {expected}, not {}", kind(other))),
     }
 }
 
@@ -354,11 +355,12 @@ fn host_of_text(text: &str) -> Result<HostAddress, String> {
     Ok(HostAddress { id, client: client.trim().to_owned(), peer: peer.trim().to_owned() })
 }
 
+/// Parses one `[[hosts]]` section. The error lists all of the section's mistakes.
 fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
     let toml::Value::Table(table) = value else {
         return Err(vec![format!("must be a table with id, client and peer, not {}", kind(value))]);
     };
-    let mut wrong: Vec<String> = table
+    let mut mistakes: Vec<String> = table
         .keys()
         .filter(|key| !["id", "client", "peer"].contains(&key.as_str()))
         .map(|key| format!("unknown key {key:?} (the keys are id, client and peer)"))
@@ -366,7 +368,7 @@ fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
     let mut field = |name: &str| match table.get(name) {
         Some(value) => Some(value),
         None => {
-            wrong.push(format!("{name} is missing"));
+            mistakes.push(format!("{name} is missing"));
             None
         }
     };
@@ -376,7 +378,7 @@ fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
     let mut read = |name: &str, result: Result<String, String>| match result {
         Ok(text) => text,
         Err(message) => {
-            wrong.push(format!("{name} {message}"));
+            mistakes.push(format!("{name} {message}"));
             String::new()
         }
     };
@@ -385,10 +387,10 @@ fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
     let id = match id.map(|value| count(&Input::Toml(value))) {
         Some(Ok(id)) => id,
         Some(Err(message)) => {
-            wrong.push(format!("id {message}"));
+            mistakes.push(format!("id {message}"));
             0
         }
         None => 0,
     };
-    if wrong.is_empty() { Ok(HostAddress { id, client, peer }) } else { Err(wrong) }
+    if mistakes.is_empty() { Ok(HostAddress { id, client, peer }) } else { Err(mistakes) }
 }

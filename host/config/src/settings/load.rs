@@ -106,6 +106,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
     let mut mistakes = Vec::new();
     let mut merge = Merge::default();
 
+    // A later source overrides an earlier one: first the file, then the variables, then the flags.
     if let Some(table) = read_file(sources, &mut mistakes) {
         merge.table(&table, "", &mut mistakes);
     }
@@ -127,11 +128,12 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
 
     let Merge { mut settings, origins, refused } = merge;
     let mut warnings = suspicious_variables(&sources.variables);
-    // The first release's default was 1, so the settings of its first host need not have the key.
+    // In the first release, `host_id` had the default 1, so the settings of a cluster's first host may lack the key.
     if !origins.contains_key("host_id") && settings.hosts.iter().any(|host| host.id == 1) {
         settings.host_id = 1;
-        warnings
-            .extend((settings.hosts.len() > 1).then(|| "host_id is not set, so this is host 1 of `hosts`".to_owned()));
+        if settings.hosts.len() > 1 {
+            warnings.push("host_id is not set, so this is host 1 of `hosts`".to_owned());
+        }
     }
     if (1..BUDGET_MIN).contains(&settings.memory_max) {
         let message = format!("must be at least {}, or 0 for all that is available", format_size(BUDGET_MIN));
@@ -139,22 +141,21 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
     }
     settings.fit_to_memory(|key| origins.contains_key(key));
     settings.fit_shutdown_to_network(|key| origins.contains_key(key));
-    // The warning must come before writes are refused.
+    // The default of the alarm must stay above `disk.free_min`, so that the warning comes before writes are refused.
     if !origins.contains_key("disk.free_alarm") && settings.disk.free_min > settings.disk.free_alarm {
         settings.disk.free_alarm = settings.disk.free_min.saturating_mul(2);
     }
     // An invalid value leaves the default in place, so findings about that key would be misleading.
-    mistakes.extend(
-        check::check(&settings).into_iter().filter(|found| !found.keys.iter().any(|key| refused.contains(key))).map(
-            |found| Mistake {
-                key: found.keys.first().copied().unwrap_or("settings").to_owned(),
-                message: found.message,
-            },
-        ),
-    );
+    for finding in check::check(&settings) {
+        if !finding.keys.iter().any(|key| refused.contains(key)) {
+            let key = finding.keys.first().copied().unwrap_or("settings").to_owned();
+            mistakes.push(Mistake { key, message: finding.message });
+        }
+    }
     if mistakes.is_empty() { Ok(Loaded { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
 }
 
+/// Reads the settings file. Returns `None` if there is none, or after adding to `mistakes` why it cannot be used.
 fn read_file(sources: &Sources, mistakes: &mut Vec<Mistake>) -> Option<toml::Table> {
     let path = sources.file.as_ref()?;
     let mut wrong = |message| {
@@ -170,6 +171,7 @@ fn read_file(sources: &Sources, mistakes: &mut Vec<Mistake>) -> Option<toml::Tab
     }
 }
 
+/// The settings while their sources are applied, one on top of the other.
 #[derive(Default)]
 struct Merge {
     settings: Settings,
@@ -195,6 +197,7 @@ impl Merge {
         }
     }
 
+    /// Applies a table of the file. `prefix` is the path of its section, such as `raft.`, or empty at the top level.
     fn table(&mut self, table: &toml::Table, prefix: &str, mistakes: &mut Vec<Mistake>) {
         for (name, value) in table {
             let path = format!("{prefix}{name}");
@@ -237,6 +240,7 @@ fn nearest(path: &str) -> Option<&'static str> {
         .map(|key| key.path)
         .chain(sections)
         .map(|known| {
+            // The same name in another section counts as one edit.
             let elsewhere = if known.rsplit('.').next() == Some(name) { 1 } else { usize::MAX };
             (distance(path, known).min(elsewhere), known)
         })
@@ -249,6 +253,7 @@ fn nearest(path: &str) -> Option<&'static str> {
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
+    // `row[n]` is the distance between the letters of `from` that were read so far and the first `n` letters of `to`.
     for (above, letter) in from.chars().enumerate() {
         let mut diagonal = above;
         let mut left = above + 1;
@@ -269,7 +274,7 @@ fn distance(from: &str, to: &str) -> usize {
 fn suspicious_variables(variables: &[(String, String)]) -> Vec<String> {
     variables
         .iter()
-        // The command line's variable is one letter from that of the setting `hosts`.
+        // The command line's variable `TELEGRAFT_HOST` differs by one letter from `TELEGRAFT_HOSTS`, but is no typo.
         .filter(|(name, _)| name != "TELEGRAFT_HOST" && KEYS.iter().all(|key| key.variable() != *name))
         .filter_map(|(name, _)| {
             let known = KEYS.iter().map(Key::variable).min_by_key(|known| distance(name, known))?;

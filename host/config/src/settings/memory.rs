@@ -23,7 +23,10 @@ impl Settings {
         }
     }
 
-    /// Lowers the defaults that are too large for the budget. `is_set` says whether a key has a value of the operator's.
+    /// Lowers the defaults that are too large for the memory budget. `is_set` says whether the operator has set a key.
+    ///
+    /// The results are rounded down to whole MiB. They do not fall below what the check of the overload settings demands:
+    /// room for a connection's largest request, and for three such connections.
     pub(super) fn fit_to_memory(&mut self, is_set: impl Fn(&str) -> bool) {
         let total = self.memory_budget().max(BUDGET_MIN);
         if !is_set("overload.memory_max") {
@@ -46,7 +49,8 @@ impl Settings {
     }
 }
 
-/// The computer's memory, or the lowest limit of this process's control groups (cgroups(7)), in bytes.
+/// The computer's memory or the lowest limit of this process's control groups (cgroups(7)), whichever is less, in bytes.
+/// `None` if the system tells neither. `root` is `/`, except in tests.
 fn available(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let memory = read("proc/meminfo".as_ref());
@@ -56,13 +60,15 @@ fn available(root: &Path) -> Option<u64> {
     let mut limits: Vec<u64> = kibibytes.map(|kibibytes: u64| kibibytes << 10).into_iter().collect();
     for (controllers, group) in groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')) {
         let (mount, files): (_, &[_]) = match controllers {
+            // A line without controllers is that of cgroup v2. Version 1 has a hierarchy of its own for memory.
             "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|one| one == "memory") => {
                 ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
-        // A container may see its own group as the root, although this path names it as the computer does.
+        // The limits of all parent groups apply too. Also, a container may have its own group mounted as the root, although
+        // `group` is the path that the computer knows it by.
         for folder in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = |file| read(&Path::new(mount).join(folder).join(file)).trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(limit));

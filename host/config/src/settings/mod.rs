@@ -114,23 +114,30 @@ impl Settings {
         let in_plaintext = |port: &PortTlsSettings, address: SocketAddr| {
             !address.ip().is_loopback() && (!port.is_on() || port.plaintext != Plaintext::Refuse)
         };
-        let is_open = !self.access.required && !self.tls.require_client_cert && !clients.ip().is_loopback();
-        let is_read = |grant: &&String| grant.split('@').next() == Some("read");
-        let for_strangers = self.access.anonymous.iter().find(|grant| !is_read(grant));
-        let for_strangers =
-            for_strangers.filter(|_| !is_open && !self.tls.require_client_cert && !clients.ip().is_loopback());
-        let found = [
-            for_strangers.map(|grant| format!("whoever reaches {clients} has the grant {grant} (access.anonymous)")),
-            is_open.then(|| {
-                format!("whoever reaches {clients} can read, change and delete all data: set access.required (docs/operating/access.md)")
-            }),
-            (self.access.required && in_plaintext(&client, clients))
-                .then(|| format!("tokens can be sent to {clients} without TLS, and be read on the network (docs/operating/tls.md)")),
-            in_plaintext(&peer, peers).then(|| {
-                format!("whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/operating/tls.md)")
-            }),
-        ];
-        found.into_iter().flatten().collect()
+        // Whether anyone on the network can connect to the client port without a certificate.
+        let admits_strangers = !self.tls.require_client_cert && !clients.ip().is_loopback();
+        let mut exposures = Vec::new();
+        if admits_strangers && self.access.required {
+            let is_read = |grant: &&String| grant.split('@').next() == Some("read");
+            if let Some(grant) = self.access.anonymous.iter().find(|grant| !is_read(grant)) {
+                exposures.push(format!("whoever reaches {clients} has the grant {grant} (access.anonymous)"));
+            }
+        } else if admits_strangers {
+            exposures.push(format!(
+                "whoever reaches {clients} can read, change and delete all data: set access.required (docs/operating/access.md)"
+            ));
+        }
+        if self.access.required && in_plaintext(&client, clients) {
+            exposures.push(format!(
+                "tokens can be sent to {clients} without TLS, and be read on the network (docs/operating/tls.md)"
+            ));
+        }
+        if in_plaintext(&peer, peers) {
+            exposures.push(format!(
+                "whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/operating/tls.md)"
+            ));
+        }
+        exposures
     }
 }
 
@@ -233,9 +240,11 @@ impl RaftSettings {
         ticks(self.election_min, self.tick)
     }
 
-    /// Interval at which a host tells each other host that it is up, even if its groups are quiescent. A host counts as silent
-    /// after `election_min`. Hosts may differ in that, so a longer one does not make this longer than two heartbeats. Between idle
-    /// hosts, the interval is longer, and is announced.
+    /// Interval at which a host tells each other host that it is up, even if its groups are quiescent.
+    ///
+    /// A host counts as silent after `election_min`, so the interval is at most two thirds of that, but at least one
+    /// `heartbeat`. It never exceeds two heartbeats, because another host may be set to a shorter `election_min`. Between
+    /// idle hosts, the interval is longer, and is announced.
     pub fn host_heartbeat(&self) -> Duration {
         self.heartbeat.max((self.heartbeat * 2).min(self.election_min * 2 / 3))
     }

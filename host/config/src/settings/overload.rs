@@ -15,7 +15,7 @@ pub struct OverloadSettings {
     /// Maximum size of all requests and replies that wait on this host, in bytes.
     #[serde(serialize_with = "units::serialize_size")]
     pub memory_max: u64,
-    /// Maximum size of those of one client's connection, in bytes.
+    /// Maximum size of the requests and replies that wait for one client's connection, in bytes.
     #[serde(serialize_with = "units::serialize_size")]
     pub connection_memory_max: u64,
     /// Maximum number of concurrent HTTP/2 streams of one client's connection.
@@ -70,10 +70,12 @@ impl OverloadSettings {
             ("overload.metadata_bytes_max", self.metadata_bytes_max, 1 << 10, MIB),
             ("overload.uploads_max", self.uploads_max as u64, 1, 1_024),
         ];
-        let wrong = numbers.into_iter().filter(|(_, value, least, most)| value < least || value > most);
-        let mut mistakes: Vec<_> = wrong
-            .map(|(key, value, least, most)| (vec![key], format!("must be {least} to {most}, but is {value}")))
-            .collect();
+        let mut mistakes = Vec::new();
+        for (key, value, min, max) in numbers {
+            if value < min || value > max {
+                mistakes.push((vec![key], format!("must be {min} to {max}, but is {value}")));
+            }
+        }
         for (key, time) in [
             ("overload.transfer_time", self.transfer_time),
             ("overload.idle_time", self.idle_time),

@@ -31,7 +31,7 @@ impl Default for ShutdownSettings {
 }
 
 impl Settings {
-    /// Raises the defaults for a host that other computers can reach. `is_set` says whether a key has a value of the operator's.
+    /// Raises the defaults for a host that other computers can reach. `is_set` says whether the operator has set a key.
     pub(super) fn fit_shutdown_to_network(&mut self, is_set: impl Fn(&str) -> bool) {
         if self.client_listen.ip().is_loopback() && self.peer_listen.ip().is_loopback() {
             return;

@@ -41,7 +41,7 @@ pub struct TlsSettings {
     pub http: PortTlsSettings,
     /// The client port's certificates for public names, from files.
     pub public: PublicSettings,
-    /// Those that the cluster orders.
+    /// The client port's certificates for public names that the cluster orders itself.
     pub acme: AcmeSettings,
 }
 
@@ -68,7 +68,7 @@ pub struct AcmeSettings {
 
 impl Default for AcmeSettings {
     fn default() -> Self {
-        // So the first hour has five attempts, as many as Let's Encrypt lets fail.
+        // With this time, the first hour has five attempts, which is as many as Let's Encrypt allows to fail.
         Self { url: String::new(), domains: Vec::new(), retry_time: Duration::from_secs(120) }
     }
 }
@@ -136,9 +136,13 @@ impl TlsSettings {
         let completed = |port: &PortTlsSettings, [cert, key]: [&str; 2], ca: Option<&str>| {
             let mut port = port.clone();
             if is_set(&self.folder) && !is_set(&port.cert) && !is_set(&port.key) {
-                (port.cert, port.key) = (self.folder.join(cert), self.folder.join(key));
+                port.cert = self.folder.join(cert);
+                port.key = self.folder.join(key);
             }
-            if let Some(ca) = ca.filter(|_| is_set(&self.folder) && !is_set(&port.ca)) {
+            if is_set(&self.folder)
+                && !is_set(&port.ca)
+                && let Some(ca) = ca
+            {
                 port.ca = self.folder.join(ca);
             }
             port
@@ -158,50 +162,54 @@ impl TlsSettings {
             ["tls.http.cert", "tls.http.key", "tls.http.ca", "tls.http.plaintext"],
         ];
         let ports = self.ports();
-        let mut found = Vec::new();
+        let mut mistakes = Vec::new();
         for (port, [cert, key, ca, plaintext]) in ports.iter().zip(KEYS) {
             if port.is_on() && !is_set(&port.key) {
-                found.push((key, format!("must be set together with {cert}")));
+                mistakes.push((key, format!("must be set together with {cert}")));
             } else if !port.is_on() && (is_set(&port.key) || is_set(&port.ca)) {
                 let other = if is_set(&port.key) { key } else { ca };
-                found.push((cert, format!("must be set together with {other}: without it the port has no TLS")));
+                mistakes.push((cert, format!("must be set together with {other}: without it the port has no TLS")));
             }
             if port.plaintext == Plaintext::Send && plaintext != "tls.peer.plaintext" {
-                found.push((plaintext, "must be refuse or accept: only the peer port sends".to_owned()));
+                mistakes.push((plaintext, "must be refuse or accept: only the peer port sends".to_owned()));
             }
         }
         let [client, peer, http] = &ports;
         if peer.is_on() && peer.ca().is_none() {
-            found.push(("tls.peer.ca", "must be set together with tls.peer.cert: hosts verify each other".to_owned()));
+            mistakes
+                .push(("tls.peer.ca", "must be set together with tls.peer.cert: hosts verify each other".to_owned()));
         }
         if self.require_client_cert && client.ca().is_none() {
-            found.push(("tls.client.ca", "must be set, because tls.require_client_cert is true".to_owned()));
+            mistakes.push(("tls.client.ca", "must be set, because tls.require_client_cert is true".to_owned()));
         }
         if self.require_client_cert && client.plaintext != Plaintext::Refuse {
-            found.push(("tls.client.plaintext", "must be refuse, because tls.require_client_cert is true".to_owned()));
+            mistakes
+                .push(("tls.client.plaintext", "must be refuse, because tls.require_client_cert is true".to_owned()));
         }
         if http.ca().is_some() && http.plaintext != Plaintext::Refuse {
-            found.push(("tls.http.plaintext", "must be refuse, because tls.http.ca requires certificates".to_owned()));
+            mistakes
+                .push(("tls.http.plaintext", "must be refuse, because tls.http.ca requires certificates".to_owned()));
         }
-        found.extend(self.public_mistakes(client));
-        found
+        mistakes.extend(self.public_mistakes(client));
+        mistakes
     }
 
+    /// The rules that the settings of certificates for public names break, each with the key to change.
     fn public_mistakes(&self, client: &PortTlsSettings) -> Vec<(&'static str, String)> {
         let Self { public, acme, .. } = self;
-        let mut found = Vec::new();
+        let mut mistakes = Vec::new();
         if !client.is_on() && public.certs.len() + acme.domains.len() > 0 {
             let why = "must be set beside a public certificate: the host needs another one for its own address";
-            found.push(("tls.folder", why.to_owned()));
+            mistakes.push(("tls.folder", why.to_owned()));
         }
         if public.certs.len() != public.keys.len() {
-            found.push(("tls.public.keys", "must have one file for each of tls.public.certs".to_owned()));
+            mistakes.push(("tls.public.keys", "must have one file for each of tls.public.certs".to_owned()));
         }
         if !acme.domains.is_empty() && KeysRoute::of(&acme.url).is_none() {
-            found.push(("tls.acme.url", "must be the https URL of a CA's ACME directory".to_owned()));
+            mistakes.push(("tls.acme.url", "must be the https URL of a CA's ACME directory".to_owned()));
         }
         if !(1..=3_600).contains(&acme.retry_time.as_secs()) {
-            found.push(("tls.acme.retry_time", "must be 1s to 1h".to_owned()));
+            mistakes.push(("tls.acme.retry_time", "must be 1s to 1h".to_owned()));
         }
         let is_domain = |name: &str| {
             let is_normal = !name.ends_with('.') && name == name.to_ascii_lowercase();
@@ -209,9 +217,9 @@ impl TlsSettings {
         };
         if let Some(bad) = acme.domains.iter().find(|name| !is_domain(name)) {
             let rule = format!("DNS names of at most {NAME_BYTES_MAX} lowercase ASCII characters, without wildcards");
-            found.push(("tls.acme.domains", format!("must be {rule}, but has {bad:?}")));
+            mistakes.push(("tls.acme.domains", format!("must be {rule}, but has {bad:?}")));
         }
-        found
+        mistakes
     }
 }
 

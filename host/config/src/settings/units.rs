@@ -15,7 +15,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     // humantime panics at some durations near 2^64 seconds, which cannot be written with so few digits.
     let numbers = || text.split(|letter: char| !letter.is_ascii_digit()).map(str::len);
     let is_short = numbers().all(|digits| digits <= 11) && numbers().sum::<usize>() <= 30;
-    let parsed = is_short.then(|| humantime::parse_duration(text.trim()).ok()).flatten();
+    let parsed = if is_short { humantime::parse_duration(text.trim()).ok() } else { None };
     parsed.ok_or_else(|| format!("{text:?} is not a duration: write, for example, 150ms, 5s or 1m"))
 }
 

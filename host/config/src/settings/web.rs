@@ -44,10 +44,14 @@ impl WebSettings {
 
 /// Parses `name` or `name:port`.
 fn address(text: &str) -> Option<Authority> {
-    let address: Authority = text.parse().ok().filter(|_| !text.contains(['*', '@']))?;
+    if text.contains(['*', '@']) {
+        return None;
+    }
+    let address: Authority = text.parse().ok()?;
     (!address.host().is_empty() && (address.host() == text || address.port().is_some())).then_some(address)
 }
 
+/// Whether `text` is an origin as browsers send it: a scheme and a name, with a port only if it is not the default.
 fn is_origin(text: &str) -> bool {
     let Some((scheme, rest)) = text.split_once("://") else { return false };
     let is_default = |port| matches!((scheme, port), ("http", Some(80)) | ("https", Some(443)));

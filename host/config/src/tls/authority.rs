@@ -65,7 +65,7 @@ fn params(name: &str, addresses: &[String], expires: SystemTime) -> anyhow::Resu
 }
 
 impl Authority {
-    /// Creates a CA. Its name gets a random end, so that it differs from that of the CA that replaces it.
+    /// Creates a CA. Its name gets a random suffix, so that it differs from the name of a CA that later replaces it.
     ///
     /// # Errors
     ///
@@ -126,6 +126,7 @@ impl Authority {
         self.sign(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &name, &addresses, usage, life)
     }
 
+    /// Signs a certificate for `key`. Returns it in PEM format, and when it expires, which is never after this CA does.
     fn sign(
         &self,
         key: &impl PublicKeyData,
@@ -155,7 +156,7 @@ impl Authority {
         self.facts.expires
     }
 
-    /// Whether a revocation list in this CA's file has a certificate.
+    /// Whether a revocation list in this CA's file lists `certificate`.
     ///
     /// # Errors
     ///
@@ -183,8 +184,8 @@ impl Authority {
         }
     }
 
-    /// The content for the CA's file in which its revocation list also has `certificate`. The file's other CAs and their
-    /// lists stay.
+    /// Returns new content for the CA's file, in which this CA's revocation list also lists `certificate`. The file's other
+    /// CAs and their lists are kept.
     ///
     /// # Errors
     ///
@@ -213,7 +214,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: now - BACKDATED,
             next_update: own.validity().not_after.to_datetime(),
-            // The list only grows.
+            // Each new list needs a higher number. The count of its entries serves, because none is ever removed.
             crl_number: (serials.len() as u64).into(),
             issuing_distribution_point: None,
             revoked_certs: serials.into_iter().map(entry).collect(),

@@ -35,7 +35,7 @@ pub const ACME_TLS: &[u8] = b"acme-tls/1";
 pub enum Audience {
     /// Clients. They may present a certificate if the port has a CA.
     Clients {
-        /// Whether they must.
+        /// Whether clients must present a certificate.
         need_certificates: bool,
     },
     /// The other hosts, which must present a certificate.
@@ -60,13 +60,13 @@ pub struct Files {
 /// A certificate that the client port presents to those who ask for one of its names.
 #[derive(Clone)]
 pub struct Public {
-    /// What it says.
+    /// The certificate's names and validity.
     pub facts: Facts,
     presented: Arc<SingleCertAndKey>,
 }
 
 impl Public {
-    /// Checks a certificate with its key. One that has expired passes.
+    /// Checks a certificate with its key. A certificate that has expired is accepted.
     ///
     /// # Errors
     ///
@@ -84,7 +84,7 @@ impl Public {
 
 /// What a port presents, and whom it trusts.
 pub struct Credentials {
-    /// The content that they were made from.
+    /// The files that these credentials were made from.
     pub files: Files,
     /// For accepting connections.
     pub server: Arc<ServerConfig>,
@@ -117,7 +117,8 @@ impl Credentials {
             None if is_optional || audience == Audience::Monitoring => (None, Vec::new()),
             None => return Err(anyhow!("certificates are required, but there is no CA to verify them")),
         };
-        let for_public = server(audience, verifier.clone().filter(|_| !is_optional), presented.clone())?;
+        let public_verifier = if is_optional { None } else { verifier.clone() };
+        let for_public = server(audience, public_verifier, presented.clone())?;
         let server = Arc::new(server(audience, verifier.clone(), presented.clone())?);
         let dialer = match &verifier {
             Some(verifier) if audience == Audience::Peers => Some(peer_dialer(verifier.clone(), presented)?),
@@ -131,8 +132,11 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// The public certificate for a name: the `ordered` one, unless it has expired and a file's has not. A wildcard takes no name
-    /// from the port's own certificate.
+    /// Chooses the public certificate for `name`. `None` means that the port presents its own certificate.
+    ///
+    /// The order of preference is: the certificate that the cluster has `ordered` by ACME, a file with exactly this name,
+    /// and a file with a matching wildcard. The first that has not expired wins, or the first of all if all have expired.
+    /// A wildcard is not used for a name that the port's own certificate covers.
     fn public_for<'a>(&'a self, name: &str, ordered: Option<&'a Public>) -> Option<&'a Public> {
         let exact = self.public.iter().filter(|one| one.facts.names(name));
         let covering = self.public.iter().filter(|one| one.facts.covers(name) && !self.own.covers(name));
@@ -140,7 +144,8 @@ impl Credentials {
         ordered.into_iter().chain(exact).chain(covering).min_by_key(|one| one.facts.expires <= now)
     }
 
-    /// For accepting a connection to a name, for which the cluster may have `ordered` a certificate.
+    /// The configuration for accepting a connection to `name`. `ordered` is the certificate that the cluster has ordered
+    /// for that name by ACME, if there is one.
     pub fn server_for(&self, name: &str, ordered: Option<&Public>) -> Arc<ServerConfig> {
         let Some(public) = self.public_for(name, ordered) else { return self.server.clone() };
         let mut config = self.for_public.clone();
@@ -161,7 +166,7 @@ impl Credentials {
         verifier.verify_client_cert(first, others, at).map(drop)
     }
 
-    /// Checks this host's peer certificate as the other hosts will, but for its expiry.
+    /// Checks this host's peer certificate as the other hosts will, except that its time of validity is ignored.
     fn check_own(&self) -> anyhow::Result<()> {
         let cert = self.files.cert.path.display();
         self.own.host_name().with_context(|| format!("{cert} cannot be used"))?;
@@ -179,7 +184,7 @@ impl Credentials {
 /// Fails if a file is damaged, or if the key is not that of the certificate.
 pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
-    // A system's list may have some that cannot be used.
+    // A system's list may contain certificates that cannot be parsed. They are skipped.
     roots.add_parsable_certificates(ca.certificates()?);
     let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
         .with_crls(ca.revocation_lists()?)
@@ -208,7 +213,8 @@ pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
     Ok(for_grpc(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// For answering a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections must serve nothing.
+/// The configuration that answers a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections must
+/// serve nothing.
 ///
 /// # Errors
 ///
@@ -259,12 +265,13 @@ fn for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
+/// Pairs a chain of certificates with its private key, in the form in which rustls presents them.
 fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
     let cert_path = cert.path.display();
     let key_path = key.path.display();
     let certificates = cert.certificates()?;
     let provider = provider();
-    // The library's error names ECDSA as a whole, also for a curve that it lacks.
+    // The key is checked first for a better message: for an unsupported curve, the library's error blames ECDSA as a whole.
     ensure!(
         provider.key_provider.load_private_key(key.key()?).is_ok(),
         "the key {key_path} is damaged, or of a kind that cannot be used: use ECDSA with P-256 or P-384, Ed25519, or RSA with \
@@ -277,7 +284,8 @@ fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
     }
 }
 
-/// The verifier of those who connect, and what the certificates of its CAs say.
+/// Builds the verifier of the certificates of those who connect, and returns it with the details of its CAs. If
+/// `is_optional`, the verifier also admits a client without a certificate.
 fn verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVerifier>, Vec<Facts>)> {
     let mut roots = RootCertStore::empty();
     let mut authorities = Vec::new();
@@ -293,6 +301,7 @@ fn verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVe
     Ok((builder.build().with_context(|| ca.damaged())?, authorities))
 }
 
+/// The configuration with which this host connects to other hosts.
 fn peer_dialer(
     verifier: Arc<dyn ClientCertVerifier>,
     presented: Arc<SingleCertAndKey>,

@@ -50,8 +50,8 @@ impl Pem {
         &self.bytes
     }
 
-    /// The content with each block at the start of a line, because the parser skips any other without an error. Joining files
-    /// that lack their last line break gives such blocks, and so does pasting from YAML.
+    /// The content with each block's first line at the start of a line, because the parser silently skips any other block.
+    /// Such blocks come from joining files that lack their last line break, and from pasting indented text from YAML.
     fn lines(&self) -> Vec<u8> {
         let text = String::from_utf8_lossy(&self.bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
         text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into_bytes()
@@ -129,7 +129,10 @@ impl Facts {
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let mut names = parsed.subject().iter_common_name();
-        let name = names.next().filter(|_| names.next().is_none()).and_then(|name| name.as_str().ok());
+        let name = match (names.next(), names.next()) {
+            (Some(only), None) => only.as_str().ok(),
+            _ => None,
+        };
         let is_usable = |name: &&str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
         let time = |time: ASN1Time| UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0));
         let others = parsed.subject_alternative_name().ok().flatten();
@@ -148,12 +151,12 @@ impl Facts {
         })
     }
 
-    /// Whether it has exactly this DNS name.
+    /// Whether the certificate has exactly this DNS name.
     pub fn names(&self, domain: &str) -> bool {
         self.domains.iter().any(|own| own == domain)
     }
 
-    /// Whether it has this DNS name, or a wildcard for its first label.
+    /// Whether the certificate has this DNS name, or a wildcard for the name's first label.
     pub fn covers(&self, domain: &str) -> bool {
         self.names(domain) || domain.split_once('.').is_some_and(|(_, parent)| self.names(&format!("*.{parent}")))
     }
@@ -162,7 +165,7 @@ impl Facts {
     ///
     /// # Errors
     ///
-    /// Says why this is not a host's certificate. That of a client is none, whoever has signed it.
+    /// Says why this is not a host's certificate. A client's certificate never passes, whichever CA has signed it.
     pub fn host_name(&self) -> Result<Arc<str>, NotAHost> {
         if !self.may_serve {
             return Err(NotAHost::OnlyForClients);

@@ -20,7 +20,8 @@ pub enum Stream {
     Tls {
         /// The connection.
         stream: Box<TlsStream<TcpStream>>,
-        /// Number of the next bytes to write that were sent in advance, and are skipped.
+        /// How many of the next bytes to write were already sent, and are therefore skipped. The handshake sends the
+        /// preface of HTTP/2 itself, and the HTTP/2 client then writes the preface again.
         sent: usize,
     },
 }
@@ -34,7 +35,7 @@ impl AsyncRead for Stream {
     }
 }
 
-/// Counts up to `length` bytes as written that were sent in advance.
+/// Reports up to `length` bytes as written without sending them, because the handshake has already sent them.
 fn skip(sent: &mut usize, length: usize) -> Poll<io::Result<usize>> {
     let skipped = length.min(*sent);
     *sent -= skipped;
