@@ -1,7 +1,8 @@
-//! How leaders propose the entries that fire alarms and retry the results of calls, and how a driver lets time pass for them.
+//! How leaders propose the entries that fire alarms and retry the results of calls, and how a driver lets time pass for
+//! them.
 //!
-//! These leaders are less careful than a host's: they propose more entries than alarms are due, and in the simulator's own worlds
-//! also before any is. The machine must make that harmless.
+//! These leaders are less careful than a host's: they propose more entries than alarms are due, and in the simulator's
+//! own worlds also before any is. The machine must make that harmless.
 
 use prost::Message as _;
 use telegraft_machine::AlarmSummary;
@@ -15,10 +16,10 @@ use crate::{
 
 /// Maximum number of entries that a leader proposes at once.
 const ROUND_ENTRIES_MAX: u64 = 4;
-/// Number of entries that a leader has not applied, above which it proposes no more in the simulator's own worlds. Some of them
-/// replicate one entry at a time, and would not recover within their time limit.
+/// Number of entries that a leader has not applied, above which it proposes no more in the simulator's own worlds. Some
+/// of them replicate one entry at a time, and would not recover within their time limit.
 const BACKLOG_MAX: u64 = 16;
-/// One in so many looks at an alarm that is not due proposes an entry all the same.
+/// When a leader checks an alarm that is not due, it proposes an entry all the same in one of so many cases.
 const EARLY_ONE_IN: u8 = 16;
 
 impl World {
@@ -26,11 +27,15 @@ impl World {
     pub(crate) fn fire_alarms(&mut self, node: NodeId) {
         let Some(running) = self.processes.get(&node).and_then(|process| process.running.as_ref()) else { return };
         let leads = running.node.raft().role() == Role::Leader;
-        let Some(reader) = running.machine.reader().filter(|_| leads && !running.is_halted()) else { return };
+        if !leads || running.is_halted() {
+            return;
+        }
+        let Some(reader) = running.machine.reader() else { return };
         let alarms = reader.alarm_summary();
         let calls = reader.call_totals();
         let alarm = alarms.next_us.map(|due_us| (due_us, alarms.count, Body::FireAlarm(FireAlarm {})));
         let result = calls.next_us.map(|due_us| (due_us, calls.results, Body::HandleResult(HandleResult {})));
+        // Only the kind that is due first is proposed.
         let Some((due_us, count, body)) = alarm.into_iter().chain(result).min_by_key(|(due_us, ..)| *due_us) else {
             return;
         };
@@ -73,16 +78,18 @@ impl World {
         self.advanced = self.advanced.saturating_add(by);
     }
 
+    /// The time that a node's clock shows, which drifts from the simulated time.
     fn clock_of(&self, node: NodeId) -> Micros {
         self.epoch() + self.now * self.settings.node(node).clock_ppm / 1_000_000
     }
 
-    /// Gives a command the time of a node, and entropy. Where there are two engines, activations and rollbacks name that of
-    /// the node.
+    /// Gives a command the time of a node, and entropy. Where there are two engines, activations and rollbacks name
+    /// that of the node.
     pub(crate) fn stamp(&mut self, node: NodeId, command: &mut Command) {
         if let Some(Body::Activate(Activate { engine, .. }) | Body::Rollback(Rollback { engine, .. })) =
             &mut command.body
-            && let Some(process) = self.processes.get(&node).filter(|_| self.focus == Some(Focus::Upgrade))
+            && self.focus == Some(Focus::Upgrade)
+            && let Some(process) = self.processes.get(&node)
         {
             engine.clone_from(&process.engine);
         }

@@ -1,9 +1,9 @@
-//! Backups that are taken during faults, and restored when the world has ended. A restored machine must have the state of the
-//! history at the backup's index, and must give the group's outcomes for all later entries.
+//! Backups that are taken during faults, and restored when the world has ended. A restored machine must have the state
+//! of the history at the backup's index, and must give the group's outcomes for all later entries.
 
 use std::error::Error;
 
-use telegraft_machine::{back_up, found, read_backup};
+use telegraft_machine::{Label, back_up_marked, found, read_backup};
 use telegraft_node::AppliedEntry;
 use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::{Entry, Index, NodeId};
@@ -42,8 +42,9 @@ impl World {
         let Some(reader) = self.running(node).and_then(|running| running.machine.reader()) else { return Ok(()) };
         let mut bytes = Vec::new();
         let folder = wasm::folder().map_err(file_fault);
-        let taken =
-            folder.and_then(|folder| back_up(reader, (folder.path(), 0), ("sim", "main"), &mut bytes, &|| false));
+        let taken = folder.and_then(|folder| {
+            back_up_marked(reader, folder.path(), 0, Label::new("sim", "main"), &mut bytes, &|| false)
+        });
         let index = taken.map_err(|fault| own_fault(node, &fault))?.index;
         self.trace.line(self.now, || format!("n{node} has taken a backup at {index}"));
         self.backups.push((index, bytes));
@@ -76,27 +77,34 @@ impl World {
         Ok(())
     }
 
+    /// Checks a machine that was restored from the backup at `index`. It must have the group's state at that index,
+    /// and give the group's outcomes for all later entries.
     fn judge_restored(&mut self, index: Index, machine: &mut dyn RunningMachine) -> Result<(), Violation> {
         let failed = |fault: MachineFault| own_fault(RESTORED, &fault);
-        let (at, digest) = machine.state_digest().map_err(failed)?;
-        if at != index {
-            return violation('D', format!("it begins at index {at}"));
+        let (digest_index, digest) = machine.state_digest().map_err(failed)?;
+        if digest_index != index {
+            return violation('D', format!("it begins at index {digest_index}"));
         }
-        self.judge.digest(RESTORED, at, digest)?;
-        // The model of the store checks these with the clients' reads.
-        for key in (0..self.settings.keys).filter(|_| !self.settings.live) {
-            let (method, payload) = get_call(key);
-            let seen = seen_in(&machine.query(method, &payload, None).map_err(failed)?.1);
-            self.seen.plain_reads.extend(seen.map(|seen| PlainRead { index, key, seen, asked: Consistency::Local }));
+        self.judge.digest(RESTORED, digest_index, digest)?;
+        if !self.settings.live {
+            // The model of the store checks these reads at the end, together with those of the clients.
+            for key in 0..self.settings.keys {
+                let (method, payload) = get_call(key);
+                let (_, outcome) = machine.query(method, &payload, None).map_err(failed)?;
+                if let Some(seen) = seen_in(&outcome) {
+                    self.seen.plain_reads.push(PlainRead { index, key, seen, asked: Consistency::Local });
+                }
+            }
         }
-        let later: Vec<Entry> = self.judge.committed.iter().skip(index as usize).map(|it| it.entry.clone()).collect();
-        let outcomes = machine.apply(&later).map_err(failed)?;
-        if outcomes.len() != later.len() {
+        let later_entries: Vec<Entry> =
+            self.judge.committed.iter().skip(index as usize).map(|committed| committed.entry.clone()).collect();
+        let outcomes = machine.apply(&later_entries).map_err(failed)?;
+        if outcomes.len() != later_entries.len() {
             return violation('S', format!("it halts: {:?}", machine.halted()));
         }
         let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
-        self.judge.applied(RESTORED, &later.iter().zip(outcomes).map(applied).collect::<Vec<_>>(), index)?;
-        let (at, digest) = machine.state_digest().map_err(failed)?;
-        self.judge.digest(RESTORED, at, digest)
+        self.judge.applied(RESTORED, &later_entries.iter().zip(outcomes).map(applied).collect::<Vec<_>>(), index)?;
+        let (digest_index, digest) = machine.state_digest().map_err(failed)?;
+        self.judge.digest(RESTORED, digest_index, digest)
     }
 }

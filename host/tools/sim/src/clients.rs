@@ -96,7 +96,7 @@ impl Reply {
     }
 }
 
-/// A number that identifies an outcome.
+/// A hash of an outcome. It is odd for a reply and even for a rejection, so that the two are never equal.
 pub fn outcome_hash(outcome: &Outcome) -> u64 {
     match outcome {
         Ok(reply) => hash(reply) | 1,
@@ -126,20 +126,27 @@ pub struct Acknowledged {
     pub data: u64,
 }
 
+/// The kind of a client's operation.
 enum Work {
+    /// An operation on the key-value store.
     Kv {
         key: u64,
         op: KvOp,
+        /// The consistency of a read; `None` for a write.
         read: Option<Consistency>,
+        /// The operation's call in the history; `None` for a read that is not linearizable.
         call: Option<Call>,
     },
     /// A write to the module `beacon`. Its effects are checked with the log.
     Script,
+    /// A step of the operator, such as a chunk of an upload.
     Operator,
 }
 
+/// The operation that a client is trying to complete, with one attempt after the other.
 struct Current {
     work: Work,
+    /// The command of a write; `None` for a read.
     command: Option<Box<Command>>,
     give_up_at: Micros,
     /// Whether an earlier attempt may have been applied.
@@ -159,8 +166,11 @@ pub struct Client {
     values: u64,
     /// The last value that the client has seen for each key.
     known: Vec<Option<Bytes>>,
+    /// The highest index in any reply to this client.
     newest_index: Index,
+    /// The node that was last named as the leader.
     leader: Option<NodeId>,
+    /// The operator's remaining steps, each with the pause before it.
     script: VecDeque<(Micros, Body)>,
     operator: bool,
     /// Whether the module is `beacon`.
@@ -229,7 +239,8 @@ impl Client {
         self.current.is_some() || !self.script.is_empty()
     }
 
-    /// Adds a step for the operator, `after` this time since the previous one.
+    /// Adds steps for the operator. The first one begins `after` this time since the previous step, and the others
+    /// follow at once.
     pub fn operate(&mut self, after: Micros, bodies: Vec<Body>) {
         let mut pause = after;
         for body in bodies {
@@ -238,13 +249,14 @@ impl Client {
         }
     }
 
-    /// Handles an expired timer: starts an operation, or retries the current one.
-    pub fn wake(&mut self, now: Micros, nodes: &[NodeId], rest: bool, seen: &mut Seen) -> Step {
+    /// Handles an expired timer: retries the current operation, whose outcome is then in doubt, or starts a new one.
+    /// With `should_rest`, only the operator starts new operations.
+    pub fn wake(&mut self, now: Micros, nodes: &[NodeId], should_rest: bool, observations: &mut Seen) -> Step {
         self.attempt += 1;
         match self.current.take() {
             Some(current) => {
                 self.leader = None;
-                self.again(now, nodes, Current { in_doubt: true, ..current }, seen)
+                self.again(now, nodes, Current { in_doubt: true, ..current }, observations)
             }
             None if self.operator => match self.script.pop_front() {
                 Some((0, body)) => {
@@ -259,18 +271,19 @@ impl Client {
                 }
                 None => Step::Done,
             },
-            None if rest => Step::Done,
+            None if should_rest => Step::Done,
             None if self.live => {
                 let call = Body::Call(scripts::draw(&mut self.rng));
                 let command = Box::new(self.command(call, true));
                 let give_up_at = now + self.rng.u64(500_000..4_000_000);
                 self.send(nodes, Current { work: Work::Script, command: Some(command), give_up_at, in_doubt: false })
             }
-            None => self.begin(now, nodes, seen),
+            None => self.begin(now, nodes, observations),
         }
     }
 
-    fn begin(&mut self, now: Micros, nodes: &[NodeId], seen: &mut Seen) -> Step {
+    /// Draws an operation on the key-value store, and sends its first attempt.
+    fn begin(&mut self, now: Micros, nodes: &[NodeId], observations: &mut Seen) -> Step {
         let key = self.rng.u64(..self.keys);
         let op = match self.rng.u8(..10) {
             0..4 => KvOp::Get,
@@ -286,17 +299,18 @@ impl Client {
             2 => Consistency::AtLeast(self.newest_index),
             _ => Consistency::Linearizable,
         });
-        // Only the index of a non-linearizable read is checked.
-        let judged = !matches!(read, Some(Consistency::Local | Consistency::AtLeast(_)));
-        let call = judged.then(|| seen.history.call(self.number as u64, (key, op.clone()), now));
+        // A read that is not linearizable stays out of the history. It is compared with the state at its index instead.
+        let is_in_history = !matches!(read, Some(Consistency::Local | Consistency::AtLeast(_)));
+        let call = is_in_history.then(|| observations.history.call(self.number as u64, (key, op.clone()), now));
         let command = read.is_none().then(|| {
-            let session = self.rng.u8(..4) > 0;
-            Box::new(self.command(Body::Call(guest_call(key, &op)), session))
+            let has_session = self.rng.u8(..4) > 0;
+            Box::new(self.command(Body::Call(guest_call(key, &op)), has_session))
         });
         let give_up_at = now + self.rng.u64(500_000..4_000_000);
         self.send(nodes, Current { work: Work::Kv { key, op, read, call }, command, give_up_at, in_doubt: false })
     }
 
+    /// A value that no client has written before: this client's number, and a counter.
     fn value(&mut self) -> [u8; 12] {
         self.values += 1;
         let mut value = [0; 12];
@@ -305,9 +319,10 @@ impl Client {
         value
     }
 
-    fn command(&mut self, body: Body, session: bool) -> Command {
+    /// Creates a command. With a session, it gets a new request id, so that a retry is not applied twice.
+    fn command(&mut self, body: Body, has_session: bool) -> Command {
         let mut command = Command { body: Some(body), ..Command::default() };
-        if session {
+        if has_session {
             self.requests += 1;
             command.client_id = format!("client-{}", self.number);
             command.request_id = self.requests;
@@ -315,14 +330,15 @@ impl Client {
         command
     }
 
+    /// Makes an attempt of an operation. Most writes go to the known leader; the others, and all reads, go to any node.
     fn send(&mut self, nodes: &[NodeId], current: Current) -> Step {
         let request = match (&current.work, &current.command) {
             (Work::Kv { key, read: Some(consistency), .. }, _) => Request::Read(*consistency, *key),
             (_, Some(command)) => Request::Write(command.clone()),
             _ => return Step::Done,
         };
-        let anywhere = matches!(request, Request::Read(..)) || self.rng.u8(..4) == 0;
-        let to = match self.leader.filter(|leader| !anywhere && nodes.contains(leader)) {
+        let asks_any_node = matches!(request, Request::Read(..)) || self.rng.u8(..4) == 0;
+        let to = match self.leader.filter(|leader| !asks_any_node && nodes.contains(leader)) {
             Some(leader) => leader,
             None => nodes[self.rng.usize(..nodes.len())],
         };
@@ -330,18 +346,20 @@ impl Client {
         Step::Send(to, request, self.rng.u64(250_000..1_200_000))
     }
 
-    fn again(&mut self, now: Micros, nodes: &[NodeId], current: Current, seen: &mut Seen) -> Step {
+    /// Makes another attempt of an operation, or gives it up: if its time is over, or if it is a write without a
+    /// session that may already have been applied.
+    fn again(&mut self, now: Micros, nodes: &[NodeId], current: Current, observations: &mut Seen) -> Step {
         let has_session = current.command.as_ref().is_none_or(|command| !command.client_id.is_empty());
-        let safe = has_session || !current.in_doubt;
-        if safe && now < current.give_up_at {
+        let is_safe_to_retry = has_session || !current.in_doubt;
+        if is_safe_to_retry && now < current.give_up_at {
             return self.send(nodes, current);
         }
         if let Work::Kv { call: Some(call), read, .. } = current.work {
             if read.is_some() || !current.in_doubt {
-                seen.history.no_effect(call);
+                observations.history.no_effect(call);
             } else {
                 // The operation was left without a reply. It may have been applied, or may still be.
-                seen.unknown += 1;
+                observations.unknown += 1;
             }
         }
         self.pause()
@@ -351,7 +369,8 @@ impl Client {
         Step::Pause(self.rng.u64(1_000..=self.think))
     }
 
-    /// Handles a reply to the current attempt.
+    /// Handles a reply to the current attempt, and records it for the checkers. Returns the client's next action;
+    /// `None` if the client has no operation in progress.
     pub fn reply(&mut self, now: Micros, nodes: &[NodeId], reply: Reply, seen: &mut Seen) -> Option<Step> {
         let mut current = self.current.take()?;
         self.attempt += 1;
@@ -416,27 +435,35 @@ impl Client {
 
     /// The key that attempt `attempt` reads. `None` if it is not the current attempt, or not a read.
     pub fn reads(&self, attempt: u64) -> Option<u64> {
-        match &self.current.as_ref().filter(|_| self.attempt == attempt)?.work {
+        if self.attempt != attempt {
+            return None;
+        }
+        match &self.current.as_ref()?.work {
             Work::Kv { key, read: Some(_), .. } => Some(*key),
             _ => None,
         }
     }
 }
 
+/// The meaning of a machine's outcome for an operation on the key-value store.
 enum Answer {
+    /// The operation has returned this result.
     Ret(KvRet),
+    /// The key-value module was not active, so the operation had no effect.
     NoEffect,
+    /// No correct machine gives this outcome.
     Absurd,
 }
 
-fn answer(op: &KvOp, outcome: &Outcome, of_the_past: bool) -> Answer {
+/// Interprets an outcome. `may_be_stale` is set for a read that a replica may have answered from an old state.
+fn answer(op: &KvOp, outcome: &Outcome, may_be_stale: bool) -> Answer {
     let reply = match outcome {
         Ok(reply) => reply.clone(),
         Err(rejection) => {
             return match (op, rejection.code()) {
                 (_, Code::Unimplemented) => Answer::NoEffect,
                 // On a replica that is behind, the module may not be active yet.
-                (KvOp::Get, Code::FailedPrecondition) if of_the_past => Answer::NoEffect,
+                (KvOp::Get, Code::FailedPrecondition) if may_be_stale => Answer::NoEffect,
                 (KvOp::Get, Code::NotFound) => Answer::Ret(KvRet::Value(None)),
                 (KvOp::CompareAndSet { .. }, Code::FailedPrecondition) => Answer::Ret(KvRet::Refused),
                 _ => Answer::Absurd,
@@ -444,9 +471,11 @@ fn answer(op: &KvOp, outcome: &Outcome, of_the_past: bool) -> Answer {
         }
     };
     let ret = match op {
-        KvOp::Get => kv::GetReply::decode(reply).map(|r| KvRet::value(&r.value, r.version)),
-        KvOp::Put(_) | KvOp::CompareAndSet { .. } => kv::PutReply::decode(reply).map(|r| KvRet::Version(r.version)),
-        KvOp::Delete => kv::DeleteReply::decode(reply).map(|r| KvRet::Existed(r.existed)),
+        KvOp::Get => kv::GetReply::decode(reply).map(|reply| KvRet::value(&reply.value, reply.version)),
+        KvOp::Put(_) | KvOp::CompareAndSet { .. } => {
+            kv::PutReply::decode(reply).map(|reply| KvRet::Version(reply.version))
+        }
+        KvOp::Delete => kv::DeleteReply::decode(reply).map(|reply| KvRet::Existed(reply.existed)),
     };
     ret.map_or(Answer::Absurd, Answer::Ret)
 }
@@ -479,19 +508,19 @@ fn guest_call(key: u64, op: &KvOp) -> GuestCall {
     GuestCall { method: format!("kv.v1.Kv/{method}"), payload: payload.into() }
 }
 
-/// The log's commands that upload a module, in chunks of at most `part` bytes.
-pub fn upload(module: &[u8], part: usize) -> Vec<Body> {
+/// The log's commands that upload a module, in chunks of at most `chunk_bytes` bytes.
+pub fn upload(module: &[u8], chunk_bytes: usize) -> Vec<Body> {
     let digest = Bytes::copy_from_slice(&telegraft_ports::Digest::of(module).0);
     let chunk = |(number, data): (usize, &[u8])| {
         Body::ModuleChunk(ModuleChunk {
             digest: digest.clone(),
             size: module.len() as u64,
-            offset: (number * part) as u64,
+            offset: (number * chunk_bytes) as u64,
             data: Bytes::copy_from_slice(data),
             ..ModuleChunk::default()
         })
     };
-    module.chunks(part).enumerate().map(chunk).collect()
+    module.chunks(chunk_bytes).enumerate().map(chunk).collect()
 }
 
 /// The log's command that activates a module.

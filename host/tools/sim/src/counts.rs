@@ -1,8 +1,9 @@
-//! Counts how often the rarer things happen in worlds. A campaign in which one of them never happens proves nothing about it.
+//! Counts how often the rarer things happen in worlds. A campaign in which one of them never happens proves nothing
+//! about it.
 
 use std::{collections::BTreeMap, fmt};
 
-/// Something that is counted.
+/// A rare event that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "`Counted::ALL` describes them")]
 pub enum Counted {

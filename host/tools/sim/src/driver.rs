@@ -95,8 +95,8 @@ impl World {
     }
 
     /// Sends [`Notice::Timer`] to the driver after `delay`.
-    pub fn timer(&mut self, delay: Micros, whose: u64, which: u64) {
-        self.after(delay.max(1), Event::Timer(whose, which));
+    pub fn timer(&mut self, delay: Micros, owner: u64, number: u64) {
+        self.after(delay.max(1), Event::Timer(owner, number));
     }
 
     pub(crate) fn timer_due(&mut self, whose: u64, which: u64) {
@@ -169,7 +169,8 @@ impl World {
         while !self.finished {
             self.step()?;
         }
-        (self.finished, self.healed) = (false, false);
+        self.finished = false;
+        self.healed = false;
         for id in self.judge.newest_members().all() {
             self.compare_digest(id)?;
         }

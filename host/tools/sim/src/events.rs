@@ -15,6 +15,17 @@ use crate::{
 /// Maximum number of events in a run. No correct world comes near it.
 const EVENTS_MAX: u64 = 20_000_000;
 
+/// The state of the process for which an event was scheduled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProcessStatus {
+    /// The event can be processed now.
+    Running,
+    /// The event must wait until the pause ends.
+    Paused,
+    /// The process has ended, so its events are dropped. The node may have a newer process.
+    Ended,
+}
+
 impl World {
     /// Runs the world to its end.
     ///
@@ -66,12 +77,16 @@ impl World {
         self.process_event(event)
     }
 
-    /// Whether an event for this process of a node can be processed now. `Some(false)` if the process is paused, and
-    /// `None` if it no longer runs.
-    fn runs(&self, node: NodeId, incarnation: u64) -> Option<bool> {
-        let process = self.processes.get(&node)?;
-        let same = process.running.is_some() && process.incarnation == incarnation;
-        same.then_some(process.paused_until <= self.now)
+    /// The state of the process with this incarnation on a node.
+    fn process_status(&self, node: NodeId, incarnation: u64) -> ProcessStatus {
+        let Some(process) = self.processes.get(&node) else { return ProcessStatus::Ended };
+        if process.running.is_none() || process.incarnation != incarnation {
+            ProcessStatus::Ended
+        } else if process.paused_until > self.now {
+            ProcessStatus::Paused
+        } else {
+            ProcessStatus::Running
+        }
     }
 
     fn process_event(&mut self, event: Event) -> Result<(), Violation> {
@@ -82,10 +97,10 @@ impl World {
         | Event::Fetch(node, incarnation)
         | Event::Repair(node, incarnation) = event
         {
-            match self.runs(node, incarnation) {
-                None => return Ok(()),
-                Some(false) => return self.postpone(node, event),
-                Some(true) => {}
+            match self.process_status(node, incarnation) {
+                ProcessStatus::Ended => return Ok(()),
+                ProcessStatus::Paused => return self.postpone(node, event),
+                ProcessStatus::Running => {}
             }
         }
         match event {
@@ -105,7 +120,7 @@ impl World {
             Event::Upkeep => self.upkeep(),
             Event::Deliver(message) => self.deliver(*message),
             Event::SnapshotSent { node, incarnation, to, arrived } => {
-                if self.runs(node, incarnation).is_some() {
+                if self.process_status(node, incarnation) != ProcessStatus::Ended {
                     self.input(node, Input::SnapshotSent { to, arrived });
                 }
                 Ok(())
@@ -140,11 +155,11 @@ impl World {
 
     /// Lets a host notice which others are silent.
     fn listen(&mut self, node: NodeId) {
-        let speaks = |(id, process): (&NodeId, &Process)| {
+        let is_heard = |(id, process): (&NodeId, &Process)| {
             let runs = process.running.is_some() && process.paused_until <= self.now;
             (*id, runs && self.network.carries(*id, node))
         };
-        let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(speaks).collect();
+        let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(is_heard).collect();
         if let Some(process) = self.processes.get_mut(&node) {
             others.into_iter().for_each(|(id, heard)| process.hear(id, heard));
         }
@@ -165,6 +180,7 @@ impl World {
         }
     }
 
+    /// Schedules an event of a paused process again, for the end of the pause.
     fn postpone(&mut self, node: NodeId, event: Event) -> Result<(), Violation> {
         let until = self.processes.get(&node).map_or(0, |process| process.paused_until);
         self.at(until.max(self.now + 1), event);

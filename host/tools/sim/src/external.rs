@@ -51,16 +51,18 @@ pub struct ExternalClients {
 }
 
 impl ExternalClients {
-    /// The read of a ticket's attempt, if that is its client's newest attempt.
+    /// The read that a ticket's attempt makes. `None` if that is not its client's newest attempt, or not a read.
     pub(crate) fn asked(&self, ticket: Ticket) -> Option<Reading> {
         let (attempt, call) = self.reads.get(ticket.client)?;
-        (*attempt == ticket.attempt).then(|| call.as_deref().cloned()).flatten()
+        if *attempt == ticket.attempt { call.as_deref().cloned() } else { None }
     }
 
+    /// Draws how often a reply is delivered: not at all, once, or twice.
     pub(crate) fn copies_of_a_reply(&mut self) -> usize {
         if self.rng.u8(..100) < self.delivery.lose_percent { 0 } else { self.copies() }
     }
 
+    /// Draws how often a message that is not lost is delivered: once or twice.
     pub(crate) fn copies(&mut self) -> usize {
         1 + usize::from(self.rng.u8(..100) < self.delivery.repeat_percent)
     }

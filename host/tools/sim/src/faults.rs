@@ -13,13 +13,14 @@ use crate::{
     plan::{Change, Cut, Fault, Leave, Point, Target},
     process::{DISK_DELAY, MACHINE_DELAY, MachineJob, Process},
     settings::{MachineKind, Micros},
-    world::{Event, Isolation, Upgrade, World},
+    world::{ArmedCrash, Event, Isolation, Upgrade, World},
 };
 
 /// How long a node has been lost when the operator removes it.
 const REMOVED_AFTER: Micros = 2_000_000;
 
 impl World {
+    /// Injects the fault with this number in the plan. If it ends by itself, its end is scheduled too.
     pub(crate) fn inject_fault(&mut self, number: usize, fault: Fault) -> Result<(), Violation> {
         match fault {
             Fault::Kill { target, down_for } => {
@@ -34,7 +35,9 @@ impl World {
                 let all: Vec<NodeId> = self.processes.keys().copied().collect();
                 all.into_iter().for_each(|node| self.take_down(node, down_for, true));
             }
-            Fault::CrashAt { point, power, down_for } => self.armed.push((point, power, down_for)),
+            Fault::CrashAt { point, power, down_for } => {
+                self.armed.push(ArmedCrash { point, loses_power: power, down_for });
+            }
             Fault::Pause { target, lasting } => {
                 let until = self.now + lasting;
                 if let Some(process) = self.target(target) {
@@ -102,7 +105,7 @@ impl World {
         Ok(())
     }
 
-    /// The running process that a fault affects.
+    /// The node that a fault affects, whether its process runs or not.
     fn target(&mut self, target: Target) -> Option<&mut Process> {
         let node = self.resolve(target);
         self.processes.get_mut(&node)
@@ -127,24 +130,28 @@ impl World {
         self.after(lasting, Event::EndFault(number));
     }
 
-    /// Asks the leader or any other node to transfer leadership. If `lost`, the network loses the message to the
+    /// Asks the leader or any other node to transfer leadership. If `is_lost`, the network loses the message to the
     /// target.
-    fn transfer(&mut self, to: Target, lost: bool) {
-        self.transfers_lost += u32::from(lost);
+    fn transfer(&mut self, to: Target, is_lost: bool) {
+        self.transfers_lost += u32::from(is_lost);
         let to = self.resolve(to);
         let leader = self.leader();
         let anyone = self.processes.values().find(|process| process.running.is_some()).map(|process| process.id);
-        let asked = if self.random().bool() { leader } else { anyone };
-        if let Some(asked) = asked.or(leader) {
-            self.input(asked, Input::TransferLeader(to));
+        let requester = if self.random().bool() { leader } else { anyone };
+        if let Some(requester) = requester.or(leader) {
+            self.input(requester, Input::TransferLeader(to));
         }
     }
 
+    /// Ends a fault whose time is over. An effect stays if a later fault of the same kind has extended it.
     pub(crate) fn end_fault(&mut self, number: usize, fault: &Fault) {
         match fault {
             Fault::Cut { .. } | Fault::BadNetwork { .. } => self.network.restore(number),
             Fault::IsolateLeaders { .. }
-                if self.isolation.as_ref().is_none_or(|it| it.number != number || it.until <= self.now) =>
+                if self
+                    .isolation
+                    .as_ref()
+                    .is_none_or(|isolation| isolation.number != number || isolation.until <= self.now) =>
             {
                 self.network.restore(number);
             }
@@ -163,6 +170,7 @@ impl World {
         }
     }
 
+    /// The node that a target means at this moment. Node 1 stands in if there is no such node.
     fn resolve(&mut self, target: Target) -> NodeId {
         let leader = self.leader();
         match target {
@@ -171,28 +179,30 @@ impl World {
             Target::Follower(which) => {
                 let others: Vec<NodeId> =
                     self.judge.newest_members().all().into_iter().filter(|id| Some(*id) != leader).collect();
-                let at = usize::try_from(which % others.len().max(1) as u64).unwrap_or(0);
-                others.get(at).copied().unwrap_or(1)
+                let position = usize::try_from(which % others.len().max(1) as u64).unwrap_or(0);
+                others.get(position).copied().unwrap_or(1)
             }
         }
     }
 
-    /// Records that a process has reached a point. Returns whether it crashes there.
+    /// Crashes a process that has reached `point`, if a crash is armed for that point. Returns whether it has crashed.
     pub(crate) fn passes(&mut self, node: NodeId, point: Point) -> bool {
-        let Some(at) = self.armed.iter().position(|(armed, ..)| *armed == point) else { return false };
-        let (_, power, down_for) = self.armed.swap_remove(at);
+        let Some(position) = self.armed.iter().position(|crash| crash.point == point) else { return false };
+        let ArmedCrash { loses_power, down_for, .. } = self.armed.swap_remove(position);
         self.trace.event(&[15, self.now, node, point as u64]);
         self.trace.line(self.now, || format!("n{node} CRASHES at {point:?}"));
-        self.take_down(node, down_for, power);
+        self.take_down(node, down_for, loses_power);
         true
     }
 
-    pub(crate) fn take_down(&mut self, node: NodeId, down_for: Micros, power: bool) {
+    /// Kills a node's process, and schedules its restart after `down_for`. With `loses_power`, its disks also lose data
+    /// that was not synced. A node that has never started is not affected.
+    pub(crate) fn take_down(&mut self, node: NodeId, down_for: Micros, loses_power: bool) {
         let until = self.now + down_for;
         let mut rng = self.random().fork();
         let Some(process) = self.processes.get_mut(&node).filter(|process| process.incarnation > 0) else { return };
         process.stop();
-        if power {
+        if loses_power {
             process.disk.lose_power(&mut rng);
             process.machine_disk.lose_power(&mut rng);
         }
@@ -202,21 +212,22 @@ impl World {
         self.at(until, Event::Restart(node));
     }
 
+    /// The links that a cut breaks at this moment, as pairs of sender and receiver.
     pub(crate) fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {
         let ids: Vec<NodeId> = self.processes.keys().copied().collect();
-        let pairs = |keep: &dyn Fn(NodeId, NodeId) -> bool| {
+        let pairs = |is_cut: &dyn Fn(NodeId, NodeId) -> bool| {
             let all = ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to)));
-            all.filter(|(from, to)| keep(*from, *to)).collect()
+            all.filter(|(from, to)| is_cut(*from, *to)).collect()
         };
         match *cut {
             Cut::Isolate(target) => {
-                let one = self.resolve(target);
-                pairs(&|from, to| from == one || to == one)
+                let node = self.resolve(target);
+                pairs(&|from, to| from == node || to == node)
             }
             Cut::Split(bits) => pairs(&|from, to| (bits >> from) & 1 != (bits >> to) & 1),
             Cut::OneWay(target, inbound) => {
-                let one = self.resolve(target);
-                pairs(&|from, to| if inbound { to == one } else { from == one })
+                let node = self.resolve(target);
+                pairs(&|from, to| if inbound { to == node } else { from == node })
             }
             Cut::Bridge(target) => {
                 let bridge = self.resolve(target);
@@ -224,13 +235,13 @@ impl World {
             }
             Cut::NewMembers => {
                 let leader = self.leader();
-                let joined = self.settings.voters;
-                let apart = |id: NodeId| id > joined || Some(id) == leader;
-                pairs(&|from, to| apart(from) != apart(to))
+                let last_first_voter = self.settings.voters;
+                let is_with_leader = |id: NodeId| id > last_first_voter || Some(id) == leader;
+                pairs(&|from, to| is_with_leader(from) != is_with_leader(to))
             }
             Cut::Link(target, to) => {
-                let one = self.resolve(target);
-                pairs(&|from, other| from == one && other == to)
+                let node = self.resolve(target);
+                pairs(&|from, other| from == node && other == to)
             }
         }
     }
@@ -239,10 +250,11 @@ impl World {
     fn flip_bit(&mut self, target: Target) {
         let node = self.resolve(target);
         let members = self.judge.newest_members();
-        let undamaged = |id: NodeId| id != node && !self.processes[&id].flipped;
-        let spared = members.is_quorum(undamaged) && members.voters.len() >= 3 && !members.is_joint();
+        let is_undamaged = |id: NodeId| id != node && !self.processes[&id].flipped;
+        let is_dispensable = members.is_quorum(is_undamaged) && members.voters.len() >= 3 && !members.is_joint();
         let mut rng = self.random().fork();
-        let Some(process) = self.processes.get_mut(&node).filter(|process| spared && process.incarnation > 0) else {
+        let Some(process) = self.processes.get_mut(&node).filter(|process| is_dispensable && process.incarnation > 0)
+        else {
             return;
         };
         if process.disk.flip_bit(&mut rng) {
@@ -280,8 +292,8 @@ impl World {
             return;
         }
         let node = self.resolve(Target::Follower(self.settings.seed));
-        let others = |id: NodeId| id != node && !self.processes[&id].flipped;
-        if !members.all().contains(&node) || !members.is_quorum(others) {
+        let is_other_healthy_node = |id: NodeId| id != node && !self.processes[&id].flipped;
+        if !members.all().contains(&node) || !members.is_quorum(is_other_healthy_node) {
             return;
         }
         self.trace.line(self.now, || format!("n{node} is lost permanently"));
@@ -289,6 +301,7 @@ impl World {
         self.lost = Some(node);
     }
 
+    /// Gives a job to the machine stage of a node, if its process runs.
     fn job(&mut self, target: Target, job: MachineJob) {
         let node = self.resolve(target);
         if let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) {
@@ -303,68 +316,71 @@ impl World {
             return;
         }
         self.swapped = true;
-        let mut there = upload(self.modules.other, 64 << 10);
-        there.push(activate(self.modules.other));
-        self.operate(0, there);
+        let mut steps = upload(self.modules.other, 64 << 10);
+        steps.push(activate(self.modules.other));
+        self.operate(0, steps);
         self.operate(300_000, vec![activate(self.modules.store)]);
     }
 
+    /// Lets the operator propose a membership change to the leader, and starts the node that joins. Does nothing if
+    /// there is no leader, or if no node fits the change.
     fn change_members(&mut self, change: Change) -> Result<(), Violation> {
         let Some(leader) = self.leader() else { return Ok(()) };
         let Some(running) = self.processes.get(&leader).and_then(|process| process.running.as_ref()) else {
             return Ok(());
         };
-        let now = running.node.raft().conf_state();
-        let outside = self.processes.keys().copied().find(|id| {
-            let lists = [&now.voters, &now.learners, &now.voters_outgoing, &now.learners_next];
+        let conf_state = running.node.raft().conf_state();
+        let non_member = self.processes.keys().copied().find(|id| {
+            let lists =
+                [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing, &conf_state.learners_next];
             !lists.iter().any(|list| list.contains(id)) && !self.processes[id].flipped
         });
         let single = |kind, node| ConfChangeSingle { kind, node };
-        let one = |kind, node| ConfChangeV2 { changes: vec![single(kind, node)], ..ConfChangeV2::default() };
+        let single_change = |kind, node| ConfChangeV2 { changes: vec![single(kind, node)], ..ConfChangeV2::default() };
         use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode};
         // While a node has a damaged log, the group needs all others.
         let shrinks = matches!(change, Change::Remove(_) | Change::Demote(_) | Change::Replace(..));
-        if shrinks && (now.voters.len() < 2 || self.processes.values().any(|process| process.flipped)) {
+        if shrinks && (conf_state.voters.len() < 2 || self.processes.values().any(|process| process.flipped)) {
             return Ok(());
         }
-        let voter = |world: &mut World, target| Some(world.resolve(target)).filter(|id| now.voters.contains(id));
-        let (change, joins) = match change {
-            Change::AddLearner => match outside {
-                Some(id) => (one(AddLearnerNode, id), Some(id)),
+        let voter = |world: &mut World, target| Some(world.resolve(target)).filter(|id| conf_state.voters.contains(id));
+        let (change, joining_node) = match change {
+            Change::AddLearner => match non_member {
+                Some(id) => (single_change(AddLearnerNode, id), Some(id)),
                 None => return Ok(()),
             },
-            Change::AddVoter => match outside {
-                Some(id) => (one(AddNode, id), Some(id)),
+            Change::AddVoter => match non_member {
+                Some(id) => (single_change(AddNode, id), Some(id)),
                 None => return Ok(()),
             },
-            Change::Promote => match now.learners.first() {
-                Some(id) => (one(AddNode, *id), None),
+            Change::Promote => match conf_state.learners.first() {
+                Some(id) => (single_change(AddNode, *id), None),
                 None => return Ok(()),
             },
             Change::Remove(target) => match voter(self, target) {
-                Some(id) => (one(RemoveNode, id), None),
+                Some(id) => (single_change(RemoveNode, id), None),
                 None => return Ok(()),
             },
             Change::Demote(target) => match voter(self, target) {
-                Some(id) => (one(AddLearnerNode, id), None),
+                Some(id) => (single_change(AddLearnerNode, id), None),
                 None => return Ok(()),
             },
-            Change::Replace(target, leave) => match (voter(self, target), outside) {
-                (Some(gone), Some(new)) => {
+            Change::Replace(target, leave) => match (voter(self, target), non_member) {
+                (Some(removed_node), Some(added_node)) => {
                     let transition = match leave {
                         Leave::Auto => ConfChangeTransition::Auto,
                         Leave::Implicit => ConfChangeTransition::Implicit,
                         Leave::Explicit => ConfChangeTransition::Explicit,
                     };
-                    let changes = vec![single(AddNode, new), single(RemoveNode, gone)];
-                    (ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }, Some(new))
+                    let changes = vec![single(AddNode, added_node), single(RemoveNode, removed_node)];
+                    (ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }, Some(added_node))
                 }
                 _ => return Ok(()),
             },
             Change::Leave => (ConfChangeV2::default(), None),
         };
         self.propose_change(leader, change);
-        match joins {
+        match joining_node {
             Some(id) => self.restart(id),
             None => Ok(()),
         }
@@ -377,7 +393,7 @@ impl World {
     }
 
     /// Does what an operator must do, because no node does it automatically: leaves a joint configuration that must be
-    /// left explicitly, and replaces a leader that was removed and, by its settings, keeps leading.
+    /// left explicitly, removes a node that is lost, and replaces a leader that was removed and keeps leading.
     pub(crate) fn finish_operations(&mut self) {
         let Some(leader) = self.leader() else { return };
         let Some(running) = &self.processes[&leader].running else { return };
@@ -389,14 +405,14 @@ impl World {
             // First compact away the entries that the lost node lacks, so that the leader waits for it with a snapshot.
             self.job(Target::Leader, MachineJob::Snapshot { compact_behind: 0 });
             if self.now > self.settings.faults_for + REMOVED_AFTER {
-                let gone = ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: lost };
-                self.propose_change(leader, ConfChangeV2 { changes: vec![gone], ..ConfChangeV2::default() });
+                let removal = ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: lost };
+                self.propose_change(leader, ConfChangeV2 { changes: vec![removal], ..ConfChangeV2::default() });
             }
         }
-        let stays = !self.settings.step_down_on_removal && !conf.voters.contains(&leader);
-        if stays && conf.voters_outgoing.is_empty() {
-            let at = self.random().usize(..conf.voters.len());
-            self.input(leader, Input::TransferLeader(conf.voters[at]));
+        let is_removed_leader = !self.settings.step_down_on_removal && !conf.voters.contains(&leader);
+        if is_removed_leader && conf.voters_outgoing.is_empty() {
+            let position = self.random().usize(..conf.voters.len());
+            self.input(leader, Input::TransferLeader(conf.voters[position]));
         }
     }
 }

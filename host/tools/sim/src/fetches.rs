@@ -1,9 +1,11 @@
-//! Snapshots as files, and how they travel. The machine's own code writes, checks, accepts and restores them. The stream between
-//! two hosts is a model: its chunks are lost or damaged, and it continues where the receiver's file ends, also after a restart.
+//! Snapshots as files, and how they travel. The machine's own code writes, checks, accepts and restores them. The
+//! stream between two hosts is a model: its chunks are lost or damaged, and it continues where the receiver's file
+//! ends, also after a restart.
 
 use std::{
     fs::{self, OpenOptions},
     io::Write as _,
+    ops::RangeInclusive,
     path::{Path, PathBuf},
 };
 
@@ -25,8 +27,8 @@ use crate::{
 
 /// Number of snapshots that a node keeps.
 const KEPT: usize = 2;
-/// Minimum and maximum size of a chunk, in bytes.
-const CHUNK_BYTES: (usize, usize) = (8 << 10, 96 << 10);
+/// The possible sizes of a chunk, in bytes.
+const CHUNK_BYTES: RangeInclusive<usize> = 8 << 10..=96 << 10;
 /// While there are faults, one in so many chunks is lost, even on a good network. That breaks the stream.
 const LOST_ONE_IN: u8 = 16;
 /// While there are faults, one in so many chunks has a flipped bit.
@@ -34,7 +36,7 @@ const DAMAGED_ONE_IN: u8 = 48;
 /// Number of broken streams after which a fetch is given up, and the pause after each.
 const ATTEMPTS_MAX: u32 = 10;
 const ATTEMPT_PAUSE: Micros = 50_000;
-/// How long a fetch waits until the node has taken note of its snapshot, and the interval at which it looks.
+/// How long a finished fetch waits until the node has accepted its snapshot, and the interval at which it checks that.
 const PASS_TIMEOUT: Micros = 500_000;
 const PASS_INTERVAL: Micros = 10_000;
 
@@ -43,8 +45,8 @@ pub(crate) fn snapshots_of(process: &Process) -> Option<SnapshotFolder> {
     process.machine_disk.folder().map(SnapshotFolder::of)
 }
 
-/// Writes a snapshot's files, and removes the older ones. Returns the data that describes it to followers; `None` if it cannot
-/// be taken at this moment.
+/// Writes a snapshot's files, and removes the older ones. Returns the data that describes it to followers; `None` if it
+/// cannot be taken at this moment.
 pub(crate) fn take(folder: &SnapshotFolder, running: &mut Running) -> Result<Option<Bytes>, MachineFault> {
     running.machine.make_visible()?;
     let meta = running.node.snapshot_meta(running.machine.applied_index());
@@ -60,7 +62,8 @@ pub(crate) fn take(folder: &SnapshotFolder, running: &mut Running) -> Result<Opt
 }
 
 impl World {
-    /// Begins to fetch the files of a snapshot, unless the process is fetching one.
+    /// Begins to fetch the files of a snapshot from the node `from`, unless the process is already fetching one.
+    /// `message` is the leader's message that has announced the snapshot; `None` if the machine has asked for it.
     pub(crate) fn begin_fetch(
         &mut self,
         node: NodeId,
@@ -101,20 +104,28 @@ impl World {
     /// Takes the next step of a node's fetch.
     pub(crate) fn continue_fetch(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(running) = self.running(node) else { return Ok(()) };
-        let Some(mut fetch) = running.fetch.take().filter(|_| !running.is_quarantined) else { return Ok(()) };
-        // The node only confirms a snapshot that it does not need.
-        let has_it = match fetch.message {
+        let Some(mut fetch) = running.fetch.take() else { return Ok(()) };
+        if running.is_quarantined {
+            return Ok(());
+        }
+        // A node that has got this far by other means needs no files. It only gets the message, and confirms it.
+        let has_state = match fetch.message {
             Some(_) => running.node.raft().commit_index() >= fetch.info.index,
             None => running.machine.applied_index() >= fetch.info.index,
         };
-        let next = match fetch.passed_at {
-            Some(at) => {
-                Ok((!has_it && (fetch.message.is_none() || self.now < at + PASS_TIMEOUT)).then_some(PASS_INTERVAL))
+        let next_delay = match fetch.passed_at {
+            // The fetch stays until its snapshot is in use, so that no other fetch begins. The node may drop a leader's
+            // message, so the wait for that has a time limit.
+            Some(passed_at) => {
+                let has_timed_out = fetch.message.is_some() && self.now >= passed_at + PASS_TIMEOUT;
+                Ok(if has_state || has_timed_out { None } else { Some(PASS_INTERVAL) })
             }
-            None if has_it || fetch.checked == fetch.partials.len() => self.pass_fetched(node, &mut fetch, has_it),
+            None if has_state || fetch.checked == fetch.partials.len() => {
+                self.pass_fetched(node, &mut fetch, has_state)
+            }
             None => self.fetch_file(node, &mut fetch),
         };
-        if let Some(delay) = next.map_err(|fault| own_fault(node, &fault))?
+        if let Some(delay) = next_delay.map_err(|fault| own_fault(node, &fault))?
             && let Some(process) = self.processes.get_mut(&node)
             && let Some(running) = &mut process.running
         {
@@ -125,14 +136,16 @@ impl World {
         Ok(())
     }
 
-    /// Appends a chunk to the next file, or checks that file. Returns the time until the next step; `None` if the fetch fails.
+    /// Appends a chunk to the next file, or checks that file. Returns the time until the next step; `None` if the fetch
+    /// fails.
     fn fetch_file(&mut self, node: NodeId, fetch: &mut Fetch) -> Result<Option<Micros>, MachineFault> {
         let file = &fetch.info.files[fetch.checked];
         let partial = &fetch.partials[fetch.checked];
         let offset = fs::metadata(partial).map_or(0, |file| file.len());
         if offset >= file.bytes {
             if has_arrived_intact(file, partial)? {
-                (fetch.checked, fetch.is_connected) = (fetch.checked + 1, false);
+                fetch.checked += 1;
+                fetch.is_connected = false;
                 return Ok(Some(1));
             }
             fs::remove_file(partial).map_err(file_fault)?;
@@ -141,10 +154,12 @@ impl World {
             return Ok(None);
         }
         let Some((chunk, delay)) = self.send_chunk(fetch.from, node, fetch.info.index, file, offset) else {
-            (fetch.attempts, fetch.is_connected) = (fetch.attempts + 1, false);
+            fetch.attempts += 1;
+            fetch.is_connected = false;
             return Ok((fetch.attempts < ATTEMPTS_MAX).then_some(ATTEMPT_PAUSE));
         };
-        if !std::mem::replace(&mut fetch.is_connected, true) && offset > 0 {
+        let was_connected = std::mem::replace(&mut fetch.is_connected, true);
+        if !was_connected && offset > 0 {
             self.note(node, Counted::FetchResumed);
         }
         let append = || {
@@ -156,7 +171,8 @@ impl World {
         Ok(Some(delay))
     }
 
-    /// The chunk at `offset` of a snapshot's file as it arrives, and the time that it takes. `None` if the stream breaks.
+    /// The chunk at `offset` of a snapshot's file as it arrives, and the time that it takes. `None` if the stream
+    /// breaks.
     fn send_chunk(
         &mut self,
         from: NodeId,
@@ -165,7 +181,10 @@ impl World {
         file: &SnapshotFile,
         offset: u64,
     ) -> Option<(Vec<u8>, Micros)> {
-        let sender = self.processes.get(&from).filter(|_| self.answers(from, to))?;
+        let sender = self.processes.get(&from)?;
+        if !self.answers(from, to) {
+            return None;
+        }
         let Ok(content) = content_of(&snapshots_of(sender)?, index, file) else {
             if sender.disk.withdraw(index) {
                 self.note(from, Counted::SnapshotWithdrawn);
@@ -173,12 +192,14 @@ impl World {
             return None;
         };
         let start = usize::try_from(offset).ok()?;
-        let end = usize::try_from(file.bytes).ok()?.min(start + self.rng.usize(CHUNK_BYTES.0..=CHUNK_BYTES.1));
+        let end = usize::try_from(file.bytes).ok()?.min(start + self.rng.usize(CHUNK_BYTES));
         let mut chunk = content.get(start..end)?.to_vec();
-        let delay = self.network.send(from, to).first().copied();
-        let Some(delay) = delay.filter(|_| self.healed || self.rng.u8(..LOST_ONE_IN) > 0) else {
-            self.note(to, Counted::ChunkLost);
-            return None;
+        let delay = match self.network.send(from, to).first().copied() {
+            Some(delay) if self.healed || self.rng.u8(..LOST_ONE_IN) > 0 => delay,
+            _ => {
+                self.note(to, Counted::ChunkLost);
+                return None;
+            }
         };
         if !self.healed && self.rng.u8(..DAMAGED_ONE_IN) == 0 {
             let at = self.rng.usize(..chunk.len());
@@ -187,7 +208,7 @@ impl World {
         Some((chunk, delay))
     }
 
-    /// Lets a node that has sent a file check the snapshot that it offers.
+    /// Lets a node whose file has arrived damaged check the snapshot that it offers, and withdraw it if it is damaged.
     fn withdraw_if_damaged(&mut self, node: NodeId) {
         let Some(process) = self.processes.get(&node) else { return };
         if let (Some(folder), Some(info)) = (snapshots_of(process), offered_files(process))
@@ -198,24 +219,31 @@ impl World {
         }
     }
 
-    /// Moves the complete files to the machine, and tells the node or the machine's stage.
-    fn pass_fetched(&mut self, node: NodeId, fetch: &mut Fetch, has_it: bool) -> Result<Option<Micros>, MachineFault> {
+    /// Moves the complete files to the machine, and tells the node or the machine's stage. With `has_state`, the node
+    /// is already at the snapshot's index, and no files are moved. Returns the time until the fetch's next step.
+    fn pass_fetched(
+        &mut self,
+        node: NodeId,
+        fetch: &mut Fetch,
+        has_state: bool,
+    ) -> Result<Option<Micros>, MachineFault> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(None) };
         let (Some(folder), Some(running)) = (snapshots_of(process), &mut process.running) else { return Ok(None) };
-        if let Some(reader) = running.machine.reader().filter(|_| !has_it) {
+        if !has_state && let Some(reader) = running.machine.reader() {
             folder.accept(reader, &fetch.info, &fetch.partials)?;
             self.counts.raise(Counted::SnapshotStreamed);
         }
         fetch.passed_at = Some(self.now);
         if let Some(mut message) = fetch.message.clone() {
-            // It is committed, so it is valid whoever leads now.
+            // The leader may have changed during the fetch. A snapshot is committed, so it is valid whoever leads now.
             let leader = running.node.raft().leader();
             let term = running.node.raft().term();
             if leader != 0 && leader != node && term >= message.term {
-                (message.from, message.term) = (leader, term);
+                message.from = leader;
+                message.term = term;
             }
             self.input(node, Input::Peer(message));
-        } else if !has_it {
+        } else if !has_state {
             let conf_state = conf_state::from_proto(fetch.info.conf_state.clone().unwrap_or_default());
             let meta = SnapshotMeta { conf_state, index: fetch.info.index, term: fetch.info.term };
             running.backlog.replace_by(Snapshot { meta, data: in_files(&fetch.info) });

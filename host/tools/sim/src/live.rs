@@ -1,4 +1,5 @@
-//! Events and alarms in a world: the turns of its subscribers, and when a world with the module `beacon` has come to its end.
+//! Events and alarms in a world: the turns of its subscribers, and when a world with the module `beacon` has come to
+//! its end.
 
 use prost::Message as _;
 use telegraft_machine::Position;
@@ -11,7 +12,7 @@ use crate::{
     judge::{Violation, live::Observed, violation},
     process::Process,
     scripts::{self, LISTEN, USERS},
-    subscribers::{Refused, Subscribed, Subscriber, Wanted},
+    subscribers::{Refused, StreamSource, Subscribed, Subscriber, Wanted},
     world::{Event, World},
 };
 
@@ -48,6 +49,7 @@ impl World {
         }
     }
 
+    /// Lets a subscriber take a turn with the processes that can serve it, and schedules its next turn.
     pub(crate) fn subscriber_turn(&mut self, number: usize) -> Result<(), Violation> {
         let Some(subscriber) = self.subscribers.get_mut(number) else { return Ok(()) };
         let before = subscriber.seen.position;
@@ -58,8 +60,13 @@ impl World {
             return violation('P', format!("subscriber {number}: {}", chain(&fault)));
         }
         // The subscriber tries again until the operator has rolled the foreign module back.
-        let is_foreign = |it: &mut Refused| matches!(it, Refused::Rejected(why) if why.code() == Code::Unimplemented);
-        subscriber.seen.refused.take_if(|refused| self.focus.is_some() && is_foreign(refused));
+        let is_rejected_by_foreign_module = matches!(
+            &subscriber.seen.refused,
+            Some(Refused::Rejected(rejection)) if rejection.code() == Code::Unimplemented
+        );
+        if self.focus.is_some() && is_rejected_by_foreign_module {
+            subscriber.seen.refused = None;
+        }
         let position = subscriber.seen.position;
         let events = subscriber.seen.received.len();
         let streams = subscriber.seen.streams;
@@ -77,12 +84,14 @@ impl World {
     pub(crate) fn tell_subscribers(&mut self, node: NodeId) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         let Some(running) = &mut process.running else { return };
+        let source = StreamSource { node, incarnation: process.incarnation };
         for range in running.machine.take_heard() {
-            self.subscribers.iter_mut().for_each(|subscriber| subscriber.hear((node, process.incarnation), &range));
+            self.subscribers.iter_mut().for_each(|subscriber| subscriber.hear(source, &range));
         }
     }
 
-    /// Describes which alarms or events are still to come in a world with the module `beacon`; `None` if there are none.
+    /// Describes which alarms or events are still to come in a world with the module `beacon`; `None` if there are
+    /// none.
     pub(crate) fn missing_of_live(&self) -> Option<String> {
         if !self.settings.live {
             return None;
@@ -102,8 +111,10 @@ impl World {
     /// Fails if no node lists the alarms that have fired.
     pub fn observed(&mut self) -> Result<Observed, Violation> {
         // The leader may be one that was removed, and is behind.
-        let applied =
-            self.processes.values().filter_map(|it| Some((it.running.as_ref()?.machine.applied_index(), it.id)));
+        let applied = self
+            .processes
+            .values()
+            .filter_map(|process| Some((process.running.as_ref()?.machine.applied_index(), process.id)));
         let (_, node) = applied.max().unwrap_or_default();
         let request = FiredRequest::default().encode_to_vec();
         let reply = match self.query(node, scripts::FIRED, &request, None)? {

@@ -84,11 +84,13 @@ impl Network {
         (0..copies).map(|_| self.delay()).collect()
     }
 
-    /// The delay of a message between a client and a node. They use a separate network with the same conditions.
+    /// The delay of a message between a client and a node; `None` if it is lost. They use a separate network with the
+    /// same conditions, which no cut affects.
     pub fn send_client(&mut self) -> Option<Micros> {
         (self.copies() > 0).then(|| self.delay())
     }
 
+    /// Draws how often a message is delivered: not at all, once, or twice.
     fn copies(&mut self) -> usize {
         let Conditions { loss_percent, repeat_percent, .. } = self.now();
         if self.rng.u8(..100) < loss_percent {
@@ -107,6 +109,7 @@ impl Network {
         self.latency + self.rng.u64(DELAY_MIN..=DELAY_MIN + span)
     }
 
+    /// The conditions in effect: those with the highest key, or good ones if none are set.
     fn now(&self) -> Conditions {
         self.conditions.values().next_back().copied().unwrap_or(GOOD)
     }

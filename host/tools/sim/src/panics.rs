@@ -12,10 +12,10 @@ thread_local! {
 
 /// Stops printing the panics inside worlds: they become violations, which have the messages.
 pub fn keep_panics_quiet() {
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if !IN_A_WORLD.get() {
-            return usual(info);
+            return default_hook(info);
         }
         let place = info.location().map(|l| format!("{}:{}", l.file(), l.line())).unwrap_or_default();
         let what = info.payload_as_str().unwrap_or("a panic without a message").to_owned();
@@ -29,7 +29,7 @@ pub fn keep_panics_quiet() {
 /// Returns the message and the location of a panic. They are only known after [`keep_panics_quiet`].
 pub fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     IN_A_WORLD.set(true);
-    let ended = catch_unwind(AssertUnwindSafe(run));
+    let result = catch_unwind(AssertUnwindSafe(run));
     IN_A_WORLD.set(false);
-    ended.map_err(|_| LAST_PANIC.with(|last| last.borrow_mut().take()).unwrap_or_default())
+    result.map_err(|_| LAST_PANIC.with(|last| last.borrow_mut().take()).unwrap_or_default())
 }

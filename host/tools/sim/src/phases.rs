@@ -53,7 +53,8 @@ impl World {
         Ok(())
     }
 
-    /// Ends all faults.
+    /// Ends all faults, starts the nodes that are down, and begins to check whether the group has recovered. In some
+    /// worlds, a permanent cut or the loss of a node begins here, which the group must tolerate.
     pub(crate) fn heal(&mut self) {
         self.trace.line(self.now, || "HEAL: all faults end".to_owned());
         self.healed = true;
@@ -85,6 +86,7 @@ impl World {
     pub(crate) fn check_convergence(&mut self) -> Result<(), Violation> {
         self.finish_operations();
         let mut missing = self.missing();
+        // The group has served its clients despite the permanent cut. The replicas can become equal only without it.
         if missing.is_none() && self.permanently_cut {
             self.trace.line(self.now, || "the permanent cut is restored".to_owned());
             self.network.restore_all();
@@ -138,9 +140,9 @@ impl World {
             let applied = running.machine.applied_index();
             if (raft.last_index(), raft.commit_index(), applied) != (commit, commit, commit) {
                 let last = raft.last_index();
-                let own = raft.commit_index();
+                let own_commit = raft.commit_index();
                 return Some(format!(
-                    "node {id} has {last} entries, {own} committed, {applied} applied, of {commit}; n{leader} leads"
+                    "node {id} has {last} entries, {own_commit} committed, {applied} applied, of {commit}; n{leader} leads"
                 ));
             }
             let voters: BTreeSet<_> = raft.conf_state().voters.into_iter().collect();

@@ -193,8 +193,8 @@ struct Drawing<'a> {
 }
 
 impl Drawing<'_> {
-    /// Adds faults of one kind. Each kind has its own random stream, which `salt` chooses: a change to one kind does
-    /// not affect the others.
+    /// Adds faults of one kind, `rate` of them per ten seconds on average. Each kind has its own random stream, which
+    /// `salt` chooses, so that a change to one kind does not affect the others.
     fn add(&mut self, salt: u64, rate: u32, make: impl Fn(&mut Rng) -> Fault) {
         let mut rng = Rng::with_seed(self.settings.seed ^ (salt << 56) ^ 0xfa17);
         let mean = u64::from(rate) * self.settings.faults_for / 10_000_000;
@@ -205,7 +205,7 @@ impl Drawing<'_> {
         }
     }
 
-    /// Draws the node that a fault affects.
+    /// Returns a function that draws the node that a fault affects.
     fn targets(&self) -> impl Fn(&mut Rng) -> Target + Copy + use<> {
         let ids = self.settings.voters + self.settings.spares;
         move |rng| match rng.u8(..5) {

@@ -1,5 +1,5 @@
-//! A node with its disks and, while it runs, its process: node loop, log stage, machine stage. Owns what a process does
-//! in one step; the world decides when.
+//! A node with its disks and, while it runs, its process: node loop, log stage and machine stage. This module says what
+//! a process does in one step, and the world decides when.
 
 use std::{
     cell::RefCell,
@@ -116,6 +116,7 @@ impl Ports for Asked {
 
 /// A snapshot that a process fetches. It fetches one at a time.
 pub(crate) struct Fetch {
+    /// The node that sends the files.
     pub from: NodeId,
     pub info: SnapshotInfo,
     /// The leader's message that has announced it; `None` if the machine has asked for this state.
@@ -124,6 +125,7 @@ pub(crate) struct Fetch {
     pub partials: Vec<PathBuf>,
     /// Number of files that are complete and checked.
     pub checked: usize,
+    /// Number of streams that have broken so far.
     pub attempts: u32,
     /// Whether the current stream has brought a chunk.
     pub is_connected: bool,
@@ -159,7 +161,8 @@ pub struct Running {
     pub backlog: Backlog,
     /// The snapshot that is being fetched.
     pub(crate) fetch: Option<Fetch>,
-    /// Whether the machine's data was found to be damaged. It is not used again; the node keeps voting and storing the log.
+    /// Whether the machine's data was found to be damaged. It is not used again; the node keeps voting and storing the
+    /// log.
     pub is_quarantined: bool,
     /// Whether the machine's data was rebuilt when this process started.
     pub is_rebuilt: bool,
@@ -199,7 +202,8 @@ pub struct Process {
     pub down_until: Micros,
     /// The newest index that the machine reported as durable.
     pub machine_durable: Index,
-    /// Whether the world has damaged the machine's data. In other worlds it is a violation if data is lost.
+    /// Whether the world has damaged the machine's data, so that a start may rebuild it. On other nodes, lost data is a
+    /// violation.
     pub may_rebuild: bool,
     /// The engine of the node's version.
     pub engine: String,
@@ -277,19 +281,19 @@ impl Process {
         let applied = machine.applied_index();
         let restored_from = machine.restored_from();
         // The disk was created with the first voters.
-        let beginning = Beginning { first_voters: &[], applied, restored_from, promised: None };
-        for write in prepare_log(&self.disk, beginning)? {
+        let context = Beginning { first_voters: &[], applied, restored_from, promised: None };
+        for write in prepare_log(&self.disk, context)? {
             self.disk.write(&[write]).and_then(|()| self.disk.sync())?;
         }
         // A machine without data does not get the entries that the log no longer has.
         let awaits_data = machine.waits_for() == Some(WaitsFor::Data);
         let applied = if awaits_data { self.disk.first_index() - 1 } else { applied };
         self.incarnation += 1;
-        let own = settings.node(self.id);
+        let node_settings = settings.node(self.id);
         let config = Config {
             election_ticks: ELECTION_TICKS,
-            pre_vote: own.pre_vote,
-            check_quorum: own.check_quorum,
+            pre_vote: node_settings.pre_vote,
+            check_quorum: node_settings.check_quorum,
             message_bytes_max: settings.message_bytes_max,
             inflight_messages_max: settings.inflight_messages_max,
             inflight_bytes_max: settings.inflight_bytes_max,
@@ -344,7 +348,8 @@ impl Process {
         self.disk.process_died();
     }
 
-    /// Gives up the callers that wait, as a host does when its machine halts: they do not learn their outcomes.
+    /// Drops the callers that wait, as a host does when its machine halts. They never learn their outcomes, because
+    /// their responses go to the old list, which the world no longer reads.
     pub fn abandon_callers(&mut self) {
         self.answers = Answers::default();
     }
@@ -359,7 +364,7 @@ impl Process {
         self.disk.set_full(false);
     }
 
-    /// Passes an input to the process. Returns whether there is one.
+    /// Passes an input to the process. Returns whether a process runs; if not, the input is dropped.
     pub fn receive(&mut self, input: Input<Waiter>) -> bool {
         let Some(running) = &mut self.running else { return false };
         running.inbox.push(input);
@@ -381,7 +386,7 @@ const ENTRIES_PER_APPLY_MAX: usize = 64;
 
 /// Number of entries after which a machine commits its transaction at the latest.
 const COMMIT_INTERVAL: u64 = 4;
-/// Number of ticks without entries after which it does.
+/// Number of ticks without entries after which a machine commits its transaction.
 const COMMIT_TICKS: u32 = 25;
 
 impl Running {
@@ -403,13 +408,13 @@ impl Running {
     /// Returns the reason if the node cannot continue, or if a peer contradicts it.
     pub fn turn(&mut self, now: Duration) -> Result<Asked, String> {
         self.turn_due = false;
-        let mut asked = Asked::default();
+        let mut output = Asked::default();
         let inbox = std::mem::take(&mut self.inbox);
-        self.node.turn(now, inbox, &mut asked).map_err(|fault| chain(&fault))?;
+        self.node.turn(now, inbox, &mut output).map_err(|fault| chain(&fault))?;
         // No host in these worlds loses its data and keeps its id, so no peer may ever contradict another.
         match self.node.take_contradictions().first() {
             Some(contradiction) => Err(format!("a peer contradicts it: {contradiction:?}")),
-            None => Ok(asked),
+            None => Ok(output),
         }
     }
 
@@ -436,8 +441,8 @@ impl Running {
         Some(job)
     }
 
-    /// Applies entries. Returns the results for the node. As on a host, the transaction often stays open, so that a crash
-    /// undoes entries that were answered. Entries for which the machine must wait go to the backlog.
+    /// Applies entries. Returns the results for the node. As on a host, the transaction often stays open, so that a
+    /// crash undoes entries that were answered. Entries for which the machine must wait go to the backlog.
     ///
     /// # Errors
     /// Returns the machine's fault.
@@ -447,11 +452,14 @@ impl Running {
         if entries.iter().any(|entry| entry.index.is_multiple_of(COMMIT_INTERVAL)) {
             self.machine.make_visible()?;
         }
-        let waits = self.machine.waits_for().is_some();
-        if let Some(why) = self.machine.halted().filter(|_| !waits) {
-            return Err(MachineFault::new(format!("it halted: {why}")));
+        // A machine may halt only to wait for an engine or for data.
+        let is_waiting = self.machine.waits_for().is_some();
+        if let Some(reason) = self.machine.halted()
+            && !is_waiting
+        {
+            return Err(MachineFault::new(format!("it halted: {reason}")));
         }
-        if outcomes.len() != entries.len() && !waits {
+        if outcomes.len() != entries.len() && !is_waiting {
             return Err(MachineFault::new(format!("{} outcomes for {} entries", outcomes.len(), entries.len())));
         }
         let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };

@@ -1,5 +1,5 @@
-//! Damage to a machine's files, the quarantine that follows, and the repair. The machine's own code finds the damage and rebuilds
-//! the data. Without a usable snapshot, it fetches another host's state (`upgrade.rs`, `fetches.rs`).
+//! Damage to a machine's files, the quarantine that follows, and the repair. The machine's own code finds the damage
+//! and rebuilds the data. Without a usable snapshot, it fetches another host's state (`upgrade.rs`, `fetches.rs`).
 
 use std::{fs, io, path::Path};
 
@@ -16,33 +16,37 @@ use crate::{
     world::{Event, World},
 };
 
-/// Number of pages after the first one that have the roots of the host's tables. The first of them is read whenever the file is
-/// opened, and the others when a process starts.
+/// Number of pages after the first one that have the roots of the host's tables. The first of them is read whenever the
+/// file is opened, and the others when a process starts.
 const ROOT_PAGES: usize = 8;
 
-/// Damages a database that is not open, where it is read at once: a flipped bit is in one of the first `pages` root pages. The
-/// write-ahead log is lost too, because its pages could hide the damage.
+/// Damages a database that is not open, where it is read at once: a flipped bit is in one of the first `pages` root
+/// pages. The write-ahead log is lost too, because its pages could hide the damage.
 fn damage(folder: &Path, harm: Harm, pages: usize, rng: &mut Rng) -> io::Result<()> {
     let path = folder.join("machine.db");
     // It may be missing or short from earlier damage.
     let mut bytes = fs::read(&path).unwrap_or_default();
-    let page = bytes.get(16..18).map_or(0, |size| usize::from(u16::from_be_bytes([size[0], size[1]])));
-    let is_whole = page > 0 && bytes.len() > page * (ROOT_PAGES + 1);
+    // SQLite's header has the page size at offset 16.
+    let page_bytes = bytes.get(16..18).map_or(0, |size| usize::from(u16::from_be_bytes([size[0], size[1]])));
+    let has_all_root_pages = page_bytes > 0 && bytes.len() > page_bytes * (ROOT_PAGES + 1);
     for name in ["machine.db", "machine.db-wal", "machine.db-shm"] {
         fs::remove_file(folder.join(name))
-            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+            .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
     }
     match harm {
-        Harm::Truncated if is_whole => bytes.truncate(rng.usize(page..bytes.len() - page)),
-        Harm::Flipped if is_whole => bytes[rng.usize(page..page * (pages + 1))] ^= 1 << rng.u8(..8),
+        Harm::Truncated if has_all_root_pages => bytes.truncate(rng.usize(page_bytes..bytes.len() - page_bytes)),
+        Harm::Flipped if has_all_root_pages => {
+            bytes[rng.usize(page_bytes..page_bytes * (pages + 1))] ^= 1 << rng.u8(..8)
+        }
         _ => return Ok(()),
     }
     fs::write(path, bytes)
 }
 
 impl World {
-    /// Damages the data of a machine. All damage of a world hits one node, and only if there is another voter, so that the
-    /// group keeps a copy.
+    /// Damages the data of a machine. All damage of a world hits one node, and only if there is another voter, so that
+    /// the group keeps a copy. With `while_running`, the process must notice the damage and quarantine its machine;
+    /// without it, the process is killed first, and finds the damage when it starts.
     pub(crate) fn damage_data(
         &mut self,
         node: NodeId,
@@ -63,13 +67,15 @@ impl World {
         }
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(folder) = process.machine_disk.folder() else { return Ok(()) };
-        (process.may_rebuild, process.machine_durable) = (true, 0);
+        process.may_rebuild = true;
+        process.machine_durable = 0;
         // A host closes the files of an idle machine, and opens them for the next entry.
         let closed = process.running.as_mut().map_or(Ok(()), |running| running.machine.close());
         let pages = if process.running.is_some() { 1 } else { ROOT_PAGES };
         let damaged = closed.and_then(|()| damage(folder, harm, pages, &mut self.rng).map_err(file_fault));
         damaged.map_err(|fault| own_fault(node, &fault))?;
         let Some(running) = &mut process.running else { return Ok(()) };
+        // An empty batch makes the machine open its files again.
         match running.machine.apply(&[]) {
             Err(fault) if fault.kind == FaultKind::Damaged => running.is_quarantined = true,
             Err(fault) => return Err(own_fault(node, &fault)),

@@ -48,6 +48,8 @@ impl World {
         Ok(())
     }
 
+    /// Runs a linearizable read that the node has confirmed for the index `at_least`. Returns `None` if the client has
+    /// given up this attempt, or if the machine cannot be read.
     pub(crate) fn read_now(&mut self, node: NodeId, ticket: Ticket, at_least: u64) -> Result<Option<Reply>, Violation> {
         let reply = match &self.external {
             Some(external) => match external.asked(ticket) {
@@ -70,6 +72,7 @@ impl World {
         Ok(reply)
     }
 
+    /// Runs a read on a node's machine. Returns `None` if the node is down, or its machine is halted.
     pub(crate) fn query(
         &mut self,
         node: NodeId,
@@ -106,7 +109,7 @@ impl World {
     ) -> Result<(), Violation> {
         let Some(process) = self.processes.get(&node) else { return Ok(()) };
         if process.running.as_ref().is_none_or(Running::is_halted) {
-            // The connection is refused, or the call.
+            // The connection is refused if the node is down, and the call if its machine is halted.
             self.send_reply(client, attempt, Reply::Elsewhere(0));
             return Ok(());
         }
@@ -123,93 +126,103 @@ impl World {
                 let responder = process.waiter(Some(ticket));
                 self.input(node, Input::Read(responder));
             }
-            Request::Read(asked, key) if process.paused_until <= self.now => {
+            Request::Read(consistency, key) if process.paused_until <= self.now => {
                 let (method, payload) = get_call(key);
-                self.read_here(node, ticket, asked, (method, &payload, None))?;
+                self.read_here(node, ticket, consistency, method, &payload, None)?;
             }
             Request::Query(Consistency::Linearizable, _) => {
                 let responder = process.waiter(Some(ticket));
                 self.input(node, Input::Read(responder));
             }
-            Request::Query(asked, call) if process.paused_until <= self.now => {
-                self.read_here(node, ticket, asked, (&call.method, &call.payload, call.caller.as_ref()))?;
+            Request::Query(consistency, call) if process.paused_until <= self.now => {
+                self.read_here(node, ticket, consistency, &call.method, &call.payload, call.caller.as_ref())?;
             }
+            // A paused process does not answer.
             Request::Read(..) | Request::Query(..) => {}
         }
         Ok(())
     }
 
-    /// Answers a read with this node's current state.
+    /// Answers a read that is not linearizable from this node's current state. If that is older than `consistency`
+    /// demands, the client is told to ask elsewhere.
     fn read_here(
         &mut self,
         node: NodeId,
         ticket: Ticket,
-        asked: Consistency,
-        (method, payload, caller): (&str, &[u8], Option<&Caller>),
+        consistency: Consistency,
+        method: &str,
+        payload: &[u8],
+        caller: Option<&Caller>,
     ) -> Result<(), Violation> {
         let Some(reply) = self.query(node, method, payload, caller)? else { return Ok(()) };
-        let early =
-            matches!((&reply, asked), (Reply::Read { index, .. }, Consistency::AtLeast(least)) if *index < least);
-        self.send_reply(ticket.client, ticket.attempt, if early { Reply::Elsewhere(0) } else { reply });
+        let is_too_old =
+            matches!((&reply, consistency), (Reply::Read { index, .. }, Consistency::AtLeast(least)) if *index < least);
+        self.send_reply(ticket.client, ticket.attempt, if is_too_old { Reply::Elsewhere(0) } else { reply });
         Ok(())
     }
 
+    /// Handles the timer that a client has set during `attempt`. It is ignored if the client has moved on since.
     pub(crate) fn client_wakes(&mut self, number: usize, attempt: u64) {
         self.start_subscribers();
         let nodes = self.client_sees();
-        let ready = self.settings.machine == MachineKind::Plain || self.seen.operated > 0 && !self.bootstrapping();
-        let rest = !ready || self.healed && self.done_since_heal[number] >= OPERATIONS_AFTER;
+        let is_module_ready =
+            self.settings.machine == MachineKind::Plain || (self.seen.operated > 0 && !self.bootstrapping());
+        let should_rest = !is_module_ready || (self.healed && self.done_since_heal[number] >= OPERATIONS_AFTER);
         let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
-        let step = client.wake(self.now, &nodes, rest, &mut self.seen);
+        let step = client.wake(self.now, &nodes, should_rest, &mut self.seen);
         match step {
             // Until a module is active, there is nothing to request.
-            Step::Done if number > 0 && !ready => self.client_steps(number, Step::Pause(50_000)),
+            Step::Done if number > 0 && !is_module_ready => self.client_steps(number, Step::Pause(50_000)),
             step => self.client_steps(number, step),
         }
     }
 
+    /// Whether the operator is still installing the first module.
     pub(crate) fn bootstrapping(&self) -> bool {
         self.seen.operated < self.bootstrap_steps()
     }
 
+    /// Number of the operator's steps that install the first module: one for each chunk, and the activation.
     pub(crate) fn bootstrap_steps(&self) -> usize {
         self.modules.store.len().div_ceil(64 << 10) + 1
     }
 
+    /// Handles a reply that arrives at a client. A reply to an earlier attempt is ignored.
     pub(crate) fn reply(&mut self, number: usize, attempt: u64, reply: Reply) {
         if self.external.is_some() {
             return self.notify_reply(number, attempt, reply);
         }
         let nodes = self.client_sees();
-        let served = self.seen.served;
+        let served_before = self.seen.served;
         let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
         self.trace.event(&[11, self.now, number as u64, attempt, reply.number()]);
         self.trace.line(self.now, || format!("client {number} receives {reply:?}"));
         if let Some(step) = client.reply(self.now, &nodes, reply, &mut self.seen) {
             if self.healed {
-                self.done_since_heal[number] += self.seen.served - served;
+                self.done_since_heal[number] += self.seen.served - served_before;
             }
             self.client_steps(number, step);
         }
     }
 
+    /// Carries out a client's next action: sends its request, and sets its timer.
     pub(crate) fn client_steps(&mut self, number: usize, step: Step) {
         let attempt = self.clients[number].attempt;
         match step {
-            Step::Send(node, request, patience) => {
+            Step::Send(node, request, timeout) => {
                 self.trace.event(&[12, self.now, number as u64, attempt, node]);
                 self.trace.line(self.now, || format!("client {number} asks n{node}: {}", describe_request(&request)));
                 if let Some(delay) = self.network.send_client() {
                     self.after(delay, Event::ToNode(node, number, attempt, Box::new(request)));
                 }
-                self.after(patience, Event::ClientWakes(number, attempt));
+                self.after(timeout, Event::ClientWakes(number, attempt));
             }
             Step::Pause(pause) => self.after(pause, Event::ClientWakes(number, attempt)),
             Step::Done => {}
         }
     }
 
-    /// The nodes that clients know: all current and former members.
+    /// The nodes that clients know: the current members, and the first voters even if they have been removed.
     pub(crate) fn client_sees(&self) -> Vec<NodeId> {
         let mut nodes: BTreeSet<NodeId> = self.judge.newest_members().all();
         nodes.extend(1..=self.settings.voters);

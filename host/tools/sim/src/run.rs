@@ -96,11 +96,11 @@ impl Run {
     /// Those of [`Run::world`].
     pub fn report(&self) -> anyhow::Result<Report> {
         let mut world = self.world()?;
-        let ended = caught(|| world.run());
+        let result = caught(|| world.run());
         let tally = world.tally();
         let mut trace = world.trace;
-        let violation = match ended {
-            Ok(ended) => ended.err(),
+        let violation = match result {
+            Ok(result) => result.err(),
             Err(what) => Some(Violation { checker: 'P', what: format!("panic: {what}") }),
         };
         if let Some(violation) = &violation {

@@ -1,4 +1,5 @@
-//! What clients ask of the module `beacon`, in the worlds with events and alarms. `judge::live` knows the effects of these steps.
+//! What clients ask of the module `beacon`, in the worlds with events and alarms. `judge::live` knows the effects of
+//! these steps.
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -16,7 +17,7 @@ pub(crate) const FIRED: &str = "beacon.v1.Beacon/Fired";
 /// The tables of the module, in the order of their names.
 pub(crate) const TABLES: [&str; 2] = ["fired", "links"];
 
-/// The keys that subscribers listen to, and those that they follow. Only the former follow others, as the contract demands.
+/// The keys that subscribers listen to. Only these follow other keys, the [`ROOMS`], as the module's contract demands.
 pub(crate) const USERS: [&str; 2] = ["ada", "bob"];
 const ROOMS: [&str; 3] = ["red", "green", "blue"];
 /// Number of names of alarms. They are few, so that alarms are often replaced and canceled.

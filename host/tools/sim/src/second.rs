@@ -1,6 +1,6 @@
-//! The second period of faults. It begins when a world has recovered from its first one, and concentrates on one subject, with
-//! faults that independent draws would rarely combine. Nothing in the first period depends on it, so a seed that has shown a bug
-//! there keeps showing it.
+//! The second period of faults. It begins when a world has recovered from its first one, and concentrates on one
+//! subject, with faults that independent draws would rarely combine. Nothing in the first period depends on it, so a
+//! seed that has shown a bug there keeps showing it.
 
 use fastrand::Rng;
 use telegraft_ports::Digest;
@@ -21,19 +21,21 @@ use crate::{
 pub fn draw(settings: &Settings) -> Vec<Planned> {
     let Some(Second { focus, lasting }) = settings.second else { return Vec::new() };
     let seed = settings.seed ^ 0x05ec_04d0_0000;
+    // The period has ordinary faults, at rates of its own, and on top of them the sequences of its subject.
     let mut drawing =
         Drawing { rng: Rng::with_seed(seed), ids: settings.ids().count() as u64, lasting, plan: Vec::new() };
-    let mut rate = |often: u32| if drawing.rng.bool() { 0 } else { drawing.rng.u32(1..=often) };
+    let mut rate = |rate_max: u32| if drawing.rng.bool() { 0 } else { drawing.rng.u32(1..=rate_max) };
     let crashes = rate(6);
     let pauses = rate(3);
     let partitions = rate(4);
     let bad_network = rate(5);
     let slowness = rate(4);
-    let usual = Rates { crashes, pauses, partitions, bad_network, slowness, transfers: rate(4), ..Rates::default() };
+    let ordinary_rates =
+        Rates { crashes, pauses, partitions, bad_network, slowness, transfers: rate(4), ..Rates::default() };
     let rates = match focus {
-        Focus::Elections => Rates { churn: rate(8), ..usual },
-        Focus::Changes => usual,
-        Focus::Repair | Focus::Upgrade => Rates { snapshots: 4 + rate(8), ..usual },
+        Focus::Elections => Rates { churn: rate(8), ..ordinary_rates },
+        Focus::Changes => ordinary_rates,
+        Focus::Repair | Focus::Upgrade => Rates { snapshots: 4 + rate(8), ..ordinary_rates },
     };
     drawing.plan = plan::draw(&Settings { seed, rates, faults_for: lasting, ..settings.clone() });
     for _ in 0..drawing.rng.u8(1..=3) {
@@ -80,6 +82,7 @@ impl Drawing {
         self.plan.push(Planned { at: at.min(self.lasting - 1), is_second: false, fault });
     }
 
+    /// Draws a time that leaves at least half a second until the period ends.
     fn time(&mut self) -> Micros {
         self.rng.u64(..self.lasting - 500_000)
     }
@@ -139,7 +142,8 @@ impl Drawing {
         }
     }
 
-    /// A follower misses entries that the leader compacts away. It may apply slowly while the leader takes further snapshots.
+    /// A follower misses entries that the leader compacts away. It may apply slowly while the leader takes further
+    /// snapshots.
     fn falling_behind(&mut self) {
         let at = self.time();
         let lasting = self.rng.u64(300_000..1_000_000);
@@ -178,8 +182,11 @@ impl World {
     /// Begins the second period in a world that has recovered.
     pub(crate) fn begin_second(&mut self, Second { focus, lasting }: Second) -> Result<(), Violation> {
         self.trace.line(self.now, || format!("SECOND PERIOD: {focus:?}"));
-        (self.finished, self.healed, self.focus) = (false, false, Some(focus));
-        (self.settings.faults_for, self.settings.permanent_cut) = (self.now + lasting, false);
+        self.finished = false;
+        self.healed = false;
+        self.focus = Some(focus);
+        self.settings.faults_for = self.now + lasting;
+        self.settings.permanent_cut = false;
         self.done_since_heal.fill(0);
         for number in 1..self.clients.len() {
             let attempt = self.clients[number].attempt;
@@ -201,14 +208,14 @@ impl World {
         Ok(())
     }
 
-    /// Whether nodes keep the files of their snapshots and stream them, and machines can wait for another host's state. Otherwise
-    /// the files travel inside the message (`machine/parcel.rs`).
+    /// Whether nodes keep the files of their snapshots and stream them, and machines can wait for another host's state.
+    /// Otherwise the files travel inside the message (`machine/parcel.rs`).
     pub(crate) fn keeps_files(&self) -> bool {
         matches!(self.focus, Some(Focus::Repair | Focus::Upgrade))
     }
 
-    /// Lets the operator activate another module, and roll it back `after` some time. If that is `to_kept_state`, the module has
-    /// another name, so that each replica keeps the state before it, or gets that state in a snapshot.
+    /// Lets the operator activate another module, and roll it back `after` some time. With `to_kept_state`, that module
+    /// has another name, so that each replica keeps the state before the activation, or gets that state in a snapshot.
     pub(crate) fn roll_back(&mut self, to_kept_state: bool, after: Micros) {
         let module = if to_kept_state { self.modules.foreign } else { self.modules.other };
         let way = if to_kept_state { Way::KeptState } else { Way::Unspecified };
@@ -225,9 +232,13 @@ impl World {
         self.operate(0, vec![Body::SetEvents(SetEvents { add_tables, ..SetEvents::default() })]);
     }
 
-    /// Isolates a node that has just been elected, if a fault waits for that. The one before it is connected again.
+    /// Isolates a node that has just been elected, if a fault waits for that. The leader that this fault has isolated
+    /// before is connected again.
     pub(crate) fn isolate_elected(&mut self, node: NodeId) {
-        let Some(isolation) = self.isolation.as_mut().filter(|it| it.elections > 0 && !self.healed) else { return };
+        let Some(isolation) = self.isolation.as_mut().filter(|isolation| isolation.elections > 0 && !self.healed)
+        else {
+            return;
+        };
         isolation.elections -= 1;
         isolation.until = self.now + isolation.lasting;
         let number = isolation.number;

@@ -15,8 +15,8 @@ pub const ELECTION_TICKS: u32 = 10;
 /// Limit on the difference between the rates of two hosts' clocks, in parts per million, if reads use leases.
 pub const LEASE_DRIFT_PPM: u64 = 50_000;
 
-/// One in so many worlds with the Wasm machine has events and alarms. Which ones depends on the seed alone, so that the others
-/// are drawn as they always were.
+/// One in so many worlds with the Wasm machine has events and alarms. Which ones depends on the seed alone, so that the
+/// others are drawn as they always were.
 const LIVE_ONE_IN: u64 = 4;
 
 /// The machine of the nodes.
@@ -145,15 +145,18 @@ impl Settings {
     /// Draws the parameters from `seed`. If `voters` is 0, the seed also decides their number.
     pub fn draw(seed: u64, machine: MachineKind, voters: u64) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x5e77_1265);
-        let drawn = [3, 3, 3, 3, 3, 3, 3, 5, 5, 1][rng.usize(..10)];
-        let voters = if voters == 0 { drawn } else { voters };
+        let drawn_voters = [3, 3, 3, 3, 3, 3, 3, 5, 5, 1][rng.usize(..10)];
+        let voters = if voters == 0 { drawn_voters } else { voters };
         let spares = 2;
         let lease = rng.u8(..10) < 3;
-        let uniform = rng.u8(..4) > 0;
-        let common = (rng.u8(..10) < 8, rng.u8(..10) < 8);
+        // In most worlds, all nodes agree on pre-vote and check-quorum.
+        let is_uniform = rng.u8(..4) > 0;
+        let common_pre_vote = rng.u8(..10) < 8;
+        let common_check_quorum = rng.u8(..10) < 8;
         let nodes = (0..voters + spares)
             .map(|_| {
-                let (pre_vote, check_quorum) = if uniform { common } else { (rng.bool(), rng.bool()) };
+                let pre_vote = if is_uniform { common_pre_vote } else { rng.bool() };
+                let check_quorum = if is_uniform { common_check_quorum } else { rng.bool() };
                 let drift = if lease { LEASE_DRIFT_PPM / 2 } else { 100_000 };
                 NodeSettings {
                     pre_vote,
@@ -162,7 +165,8 @@ impl Settings {
                 }
             })
             .collect();
-        let mut rate = |often: u32| if rng.bool() { 0 } else { rng.u32(1..=often) };
+        // Each kind of fault is absent from half of the worlds.
+        let mut rate = |rate_max: u32| if rng.bool() { 0 } else { rng.u32(1..=rate_max) };
         let mut rates = Rates {
             crashes: rate(8),
             pauses: rate(6),
@@ -201,8 +205,9 @@ impl Settings {
             think: [60_000, 150_000, 300_000][rng.usize(..3)],
             keys: rng.u64(1..=6),
             // Only pre-vote and check-quorum together guarantee anything under partial connectivity.
-            permanent_cut: uniform
-                && (common.0 && (common.1 || lease))
+            permanent_cut: is_uniform
+                && common_pre_vote
+                && (common_check_quorum || lease)
                 && rates.membership == 0
                 && rates.flips == 0
                 && rng.u8(..3) == 0,

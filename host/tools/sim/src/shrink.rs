@@ -18,13 +18,14 @@ pub fn shrink(failed: Report, mut progress: impl FnMut(usize, usize)) -> anyhow:
     };
     let mut best = failed;
     let mut runs = 0;
-    let mut piece = kept.len().div_ceil(2);
-    while piece > 0 && runs < RUNS_MAX {
-        let mut smaller = false;
-        let mut at = 0;
-        while at < kept.len() && runs < RUNS_MAX {
+    let mut run_length = kept.len().div_ceil(2);
+    // Try to leave out each run of `run_length` faults in turn. Halve the length when no such run can be left out.
+    while run_length > 0 && runs < RUNS_MAX {
+        let mut has_shrunk = false;
+        let mut start = 0;
+        while start < kept.len() && runs < RUNS_MAX {
             let mut fewer = kept.clone();
-            fewer.drain(at..(at + piece).min(kept.len()));
+            fewer.drain(start..(start + run_length).min(kept.len()));
             let run = Run { keep: Some(fewer.clone()), trace: false, ..best.run.clone() };
             let report = run.report()?;
             runs += 1;
@@ -32,15 +33,15 @@ pub fn shrink(failed: Report, mut progress: impl FnMut(usize, usize)) -> anyhow:
             if report.violation.as_ref().is_some_and(|violation| violation.checker == checker) {
                 kept = fewer;
                 best = report;
-                smaller = true;
+                has_shrunk = true;
             } else {
-                at += piece;
+                start += run_length;
             }
         }
-        if !smaller {
-            piece /= 2;
+        if has_shrunk {
+            run_length = run_length.min(kept.len().div_ceil(2));
         } else {
-            piece = piece.min(kept.len().div_ceil(2));
+            run_length /= 2;
         }
     }
     Ok(best)

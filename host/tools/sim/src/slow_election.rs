@@ -15,8 +15,8 @@ use crate::{
 const ONE_IN: u8 = 3;
 /// The shortest election timeout.
 const ELECTION_TIMEOUT: Micros = TICK * ELECTION_TICKS as Micros;
-/// Time limit for the election, as a multiple of the delay plus an election timeout. Without pre-vote, the timeouts must
-/// double until they are several times the delay, and even then votes may be split a few times.
+/// Time limit for the election, as a multiple of the delay plus an election timeout. Without pre-vote, the timeouts
+/// must double until they are several times the delay, and even then votes may be split a few times.
 const DELAYS_MAX: u64 = 150;
 /// Number of delays for which the new leader must keep its term.
 const STABLE_DELAYS: u64 = 4;

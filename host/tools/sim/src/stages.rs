@@ -18,30 +18,32 @@ use crate::{
     fetches,
     judge::{Violation, own_fault, violation},
     plan::Point,
-    process::{MachineJob, Running},
+    process::MachineJob,
     world::{Event, World},
 };
 
 impl World {
+    /// Lets a node take a turn, runs the checkers on the result, sends the node's messages, and starts its log stage
+    /// and its machine stage on the new work.
     pub(crate) fn turn(&mut self, node: NodeId) -> Result<(), Violation> {
         let clock = Duration::from_micros(self.now * self.settings.node(node).clock_ppm / 1_000_000);
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(running) = &mut process.running else { return Ok(()) };
         let before = running.seen;
-        let asked = match running.turn(clock) {
-            Ok(asked) => asked,
+        let output = match running.turn(clock) {
+            Ok(output) => output,
             Err(fault) => return violation('P', format!("node {node} stopped: {fault}")),
         };
-        for write in &asked.writes {
+        for write in &output.writes {
             self.judge.written(process, &write.entries)?;
         }
         let disks = &self.disks;
-        let committed = self.judge.commit_index();
+        let commit_before = self.judge.commit_index();
         self.judge.after_turn(process, |id, index, term| disks.get(&id).is_some_and(|disk| disk.holds(index, term)))?;
-        if self.judge.commit_index() > committed {
+        if self.judge.commit_index() > commit_before {
             self.judge.cannot_be_lost(disks)?;
         }
-        self.judge.quorums_overlap(process, asked.writes.iter().flat_map(|write| &write.entries))?;
+        self.judge.quorums_overlap(process, output.writes.iter().flat_map(|write| &write.entries))?;
         let Some(running) = &mut process.running else { return Ok(()) };
         let now = running.seen;
         if now != before {
@@ -53,21 +55,21 @@ impl World {
                 )
             });
         }
-        running.writes.extend(asked.writes);
-        running.jobs.extend(asked.jobs);
+        running.writes.extend(output.writes);
+        running.jobs.extend(output.jobs);
         // The core needs a snapshot for a follower: let the machine make one.
         if process.disk.take_wanted() {
             running.want_snapshot();
         }
-        for message in asked.messages {
+        for message in output.messages {
             self.judge.sent(&message)?;
             self.send(message);
         }
-        let just_leads = now.role == Role::Leader && (before.role, before.term) != (now.role, now.term);
-        if just_leads {
+        let is_newly_elected = now.role == Role::Leader && (before.role, before.term) != (now.role, now.term);
+        if is_newly_elected {
             self.isolate_elected(node);
         }
-        if just_leads && self.passes(node, Point::Leads) || self.passes(node, Point::Sent) {
+        if (is_newly_elected && self.passes(node, Point::Leads)) || self.passes(node, Point::Sent) {
             return Ok(());
         }
         self.start_log(node)?;
@@ -75,6 +77,7 @@ impl World {
         self.answer(node)
     }
 
+    /// Passes a node's message to the network, and schedules the delivery of each copy that is not lost.
     pub(crate) fn send(&mut self, message: Message) {
         let from = message.from;
         let to = message.to;
@@ -83,7 +86,7 @@ impl World {
             self.transfers_lost -= 1;
             copies.clear();
         }
-        let snapshot = message.kind == MessageKind::Snapshot;
+        let is_snapshot = message.kind == MessageKind::Snapshot;
         self.trace.event(&[
             3,
             self.now,
@@ -100,7 +103,7 @@ impl World {
         self.trace.line(self.now, || {
             format!("n{from} -> n{to} {}{}", describe(&message), if copies.is_empty() { " LOST" } else { "" })
         });
-        if snapshot {
+        if is_snapshot {
             let incarnation = self.processes.get(&from).map_or(0, |process| process.incarnation);
             // The report of the loss may be lost too. Then the core finds out on its own.
             if self.rng.u8(..4) > 0 {
@@ -111,7 +114,7 @@ impl World {
         }
         let mut copies = copies.into_iter().peekable();
         while let Some(delay) = copies.next() {
-            let delay = if snapshot { delay * 10 } else { delay };
+            let delay = if is_snapshot { delay * 10 } else { delay };
             if copies.peek().is_some() {
                 self.after(delay, Event::Deliver(Box::new(message.clone())));
             } else {
@@ -121,6 +124,7 @@ impl World {
         }
     }
 
+    /// Delivers a message that arrives at a node. If the node is down, the sender sometimes learns of that.
     pub(crate) fn deliver(&mut self, message: Message) -> Result<(), Violation> {
         let from = message.from;
         let to = message.to;
@@ -129,12 +133,12 @@ impl World {
             return Ok(());
         }
         self.trace.event(&[4, self.now, from, to, u64::from(message.kind.to_wire()), message.term, message.index]);
-        let runs = self.processes.get(&to).is_some_and(|process| process.running.is_some());
-        if let Some(info) = message.snapshot.as_ref().filter(|_| runs).and_then(|snapshot| files_of(&snapshot.data)) {
+        let is_running = self.processes.get(&to).is_some_and(|process| process.running.is_some());
+        if is_running && let Some(info) = message.snapshot.as_ref().and_then(|snapshot| files_of(&snapshot.data)) {
             // The node gets the message when the files have arrived.
             return self.begin_fetch(to, from, info, Some(message));
         }
-        if runs {
+        if is_running {
             self.input(to, Input::Peer(message));
         } else if self.rng.u8(..10) == 0 {
             self.input(from, Input::Unreachable(to));
@@ -164,9 +168,11 @@ impl World {
         Ok(())
     }
 
+    /// Ends the log stage's work on a batch: syncs it, and reports it to the node. An injected failure of the sync
+    /// stops the process, and any other failure is a violation.
     pub(crate) fn log_done(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
-        let injected = process.disk.will_fail();
+        let is_failure_injected = process.disk.will_fail();
         match process.disk.sync() {
             Ok(()) => {
                 let Some(running) = &mut process.running else { return Ok(()) };
@@ -178,7 +184,7 @@ impl World {
                 self.input(node, Input::Persisted { count });
                 self.start_log(node)
             }
-            Err(fault) if injected => {
+            Err(fault) if is_failure_injected => {
                 self.halt(node, &chain(&fault));
                 Ok(())
             }
@@ -187,13 +193,13 @@ impl World {
     }
 
     /// Stops a process because of a disk fault, as a host does.
-    pub(crate) fn halt(&mut self, node: NodeId, why: &str) {
+    pub(crate) fn halt(&mut self, node: NodeId, reason: &str) {
         self.trace.event(&[6, self.now, node]);
-        self.trace.line(self.now, || format!("n{node} HALTS: {why}"));
+        self.trace.line(self.now, || format!("n{node} HALTS: {reason}"));
         let Some(process) = self.processes.get_mut(&node) else { return };
         process.stop();
-        let back = process.down_until.max(self.now + 100_000);
-        self.at(back, Event::Restart(node));
+        let restart_at = process.down_until.max(self.now + 100_000);
+        self.at(restart_at, Event::Restart(node));
     }
 
     /// Starts the machine stage on its next job, if it is idle.
@@ -219,6 +225,7 @@ impl World {
         running.map_or(Ok(()), |running| running.tick_machine().map_err(|fault| own_fault(node, &fault)))
     }
 
+    /// Carries out a job of the machine stage, whose simulated duration has passed, and starts the next one.
     pub(crate) fn machine_done(&mut self, node: NodeId, job: MachineJob) -> Result<(), Violation> {
         let Some(running) = self.running(node).filter(|running| !running.is_quarantined) else { return Ok(()) };
         running.machine_busy = false;
@@ -243,7 +250,9 @@ impl World {
         Ok(())
     }
 
-    /// Returns the entries that are next. If another host's state has arrived, continues from it first.
+    /// Passes newly committed entries through the machine's backlog, and returns those to apply now. If another host's
+    /// state has arrived, the machine is restored from it first, and the entries that it covers are reported as
+    /// applied.
     fn after_replacement(&mut self, node: NodeId, entries: Vec<Entry>) -> Result<Vec<Entry>, Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(Vec::new()) };
         let Some(running) = &mut process.running else { return Ok(Vec::new()) };
@@ -260,7 +269,8 @@ impl World {
         Ok(entries)
     }
 
-    /// Reports applied entries to the node. Returns whether the process crashed before that.
+    /// Applies entries, runs the checkers on their outcomes, and reports them to the node. Returns whether the process
+    /// crashed before the report.
     fn machine_applied(&mut self, node: NodeId, entries: Vec<Entry>) -> Result<bool, Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(false) };
         let Some(running) = &mut process.running else { return Ok(false) };
@@ -270,8 +280,10 @@ impl World {
         let effects = running.machine.effect_digest();
         let is_idle = running.machine.applied_index() == running.node.raft().last_index();
         self.judge.applied(node, &applied, applied_before)?;
-        for entry in applied.iter().filter(|entry| self.upgrade.is_some() && entry.index > applied_before) {
-            self.judge.computed(node, entry.index, &process.engine)?;
+        if self.upgrade.is_some() {
+            for entry in applied.iter().filter(|entry| entry.index > applied_before) {
+                self.judge.computed(node, entry.index, &process.engine)?;
+            }
         }
         if running.machine.halted().is_some() {
             let wait = running.machine.waits_for();
@@ -297,20 +309,26 @@ impl World {
         Ok(false)
     }
 
-    /// Reports a restoration to the node. Returns whether the process crashed before that.
+    /// Restores a machine from its leader's snapshot, and reports that to the node. Returns whether the process crashed
+    /// before the report.
     fn machine_restored(&mut self, node: NodeId, snapshot: &Snapshot) -> Result<bool, Violation> {
-        self.running(node).into_iter().for_each(|running| running.backlog.restored(snapshot.meta.index));
+        if let Some(running) = self.running(node) {
+            running.backlog.restored(snapshot.meta.index);
+        }
         self.restore(node, snapshot)?;
         if self.passes(node, Point::Restored) {
             return Ok(true);
         }
         self.input(node, Input::Restored);
-        if self.snapshots_when_restored {
-            self.running(node).into_iter().for_each(Running::want_snapshot);
+        if self.snapshots_when_restored
+            && let Some(running) = self.running(node)
+        {
+            running.want_snapshot();
         }
         Ok(false)
     }
 
+    /// Restores a node's machine from a snapshot, and compares its state with that of the other replicas.
     fn restore(&mut self, node: NodeId, snapshot: &Snapshot) -> Result<(), Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(running) = &mut process.running else { return Ok(()) };
@@ -325,9 +343,10 @@ impl World {
     fn machine_snapshot(&mut self, node: NodeId, compact_behind: u64) -> Result<(), Violation> {
         let keeps_files = self.keeps_files();
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
-        let folder = fetches::snapshots_of(process).filter(|_| keeps_files);
+        let folder = if keeps_files { fetches::snapshots_of(process) } else { None };
         let Some(running) = &mut process.running else { return Ok(()) };
-        // Hosts of the next engine continue from the last state of this one.
+        // A halted machine takes no snapshots, unless it has stopped before the entry that names another engine. The
+        // hosts with that engine continue from this state.
         if running.is_halted() && !matches!(running.machine.waits_for(), Some(WaitsFor::Named(_))) {
             return Ok(());
         }
@@ -341,7 +360,7 @@ impl World {
         }
         let index = running.machine.applied_index();
         let durable = if defects::active(Defect::NewestSnapshotRemoved) {
-            // Class 25: the state that replaces the beginning of the log is not made durable.
+            // The machine's state must be durable before it replaces the beginning of the log. Class 25 skips that.
             index
         } else {
             running.machine.make_durable().map_err(|fault| own_fault(node, &fault))?
@@ -367,6 +386,7 @@ impl World {
         self.compare_digest(node)
     }
 
+    /// Makes a machine's applied state durable, and records its index for the checkers.
     pub(crate) fn machine_durable(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(running) = &mut process.running else { return Ok(()) };
@@ -385,6 +405,7 @@ impl World {
         }
     }
 
+    /// Compares the state digest of a node's machine with those that other replicas had at the same index.
     pub(crate) fn compare_digest(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) else {
             return Ok(());

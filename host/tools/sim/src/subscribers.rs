@@ -1,8 +1,8 @@
-//! Subscribers of a machine's events. A subscriber has a stream from one process, loses it with whatever was on the way, and
-//! resumes at any process after the last position that it has received.
+//! Subscribers of a machine's events. A subscriber has a stream from one process, loses it with whatever was on the
+//! way, and resumes at any process after the last position that it has received.
 //!
-//! A stream is served from the real machine, as on a host: the module selects the topics, the selection is moved back to the
-//! position, older events are read from the database, and newer ones come from the machine's listener.
+//! A stream is served from the real machine, as on a host: the module selects the topics, the selection is moved back
+//! to the position, older events are read from the database, and newer ones come from the machine's listener.
 
 use std::collections::VecDeque;
 
@@ -48,7 +48,7 @@ pub enum Refused {
     NoSelection,
 }
 
-/// What a subscriber has experienced.
+/// What a subscriber has experienced, for the checkers.
 #[derive(Clone, Debug)]
 pub struct Subscribed {
     /// What it wants.
@@ -59,7 +59,8 @@ pub struct Subscribed {
     pub position: Position,
     /// Its events, in the order of their arrival.
     pub received: Vec<Received>,
-    /// The parts that it was told to have left the window: after the first position, up to the second one.
+    /// The ranges of events that had left the window when it asked for them: after the first position, up to the
+    /// second.
     pub skipped: Vec<(Position, Position)>,
     /// Number of streams that it has had.
     pub streams: u64,
@@ -74,13 +75,32 @@ pub(crate) struct Subscriber {
     stream: Option<Stream>,
 }
 
+/// The process that serves a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StreamSource {
+    pub node: NodeId,
+    pub incarnation: u64,
+}
+
+impl StreamSource {
+    fn from_process(process: &Process) -> Self {
+        Self { node: process.id, incarnation: process.incarnation }
+    }
+}
+
+/// A message on a stream.
+enum StreamMessage {
+    Event(Received),
+    /// The stream has sent all events up to this position.
+    Progress(Position),
+}
+
 /// A stream from one process.
 struct Stream {
-    /// The node, and the number of its process.
-    from: (NodeId, u64),
+    source: StreamSource,
     subscription: Subscription,
-    /// Events that were sent and have not arrived, and between them reports of progress.
-    on_the_way: VecDeque<Result<Received, Position>>,
+    /// The messages that were sent and have not arrived.
+    in_flight: VecDeque<StreamMessage>,
 }
 
 impl Stream {
@@ -93,11 +113,11 @@ impl Stream {
             self.subscription.take(entry, |position, event| {
                 let topic = event.topic.clone();
                 let payload = event.payload.clone();
-                self.on_the_way.push_back(Ok(Received { position, topic, payload }));
+                self.in_flight.push_back(StreamMessage::Event(Received { position, topic, payload }));
             });
         }
         self.subscription.pass(range.through);
-        self.on_the_way.push_back(Err(self.subscription.position()));
+        self.in_flight.push_back(StreamMessage::Progress(self.subscription.position()));
     }
 }
 
@@ -109,9 +129,9 @@ impl Subscriber {
         Self { seen, rng: Rng::with_seed(seed), stream: None }
     }
 
-    /// Takes what the machine of a process has told its listener.
-    pub(crate) fn hear(&mut self, from: (NodeId, u64), range: &EventRange) {
-        if let Some(stream) = self.stream.as_mut().filter(|stream| stream.from == from) {
+    /// Sends the events that the machine of a process has just published, if this subscriber's stream is from there.
+    pub(crate) fn hear(&mut self, source: StreamSource, range: &EventRange) {
+        if let Some(stream) = self.stream.as_mut().filter(|stream| stream.source == source) {
             stream.send(range);
         }
     }
@@ -121,37 +141,48 @@ impl Subscriber {
         self.rng.u64(5_000..100_000)
     }
 
-    /// Receives a part of what is on the way, and continues with the same stream or another one. `processes` are those that run.
+    /// Receives some of the messages in flight, and continues with the same stream or, if that has ended, with one from
+    /// any process. `processes` are those that can serve a stream now.
     pub(crate) fn turn(&mut self, mut processes: Vec<&mut Process>) -> Result<(), MachineFault> {
         self.receive();
-        // A host has the module select again, as it does for a stream that resumes.
-        self.stream.take_if(|stream| stream.subscription.needs_check() && stream.on_the_way.is_empty());
-        let from = self.stream.as_ref().map(|stream| stream.from).filter(|_| self.rng.u8(..LOST_ONE_IN) > 0);
-        let same = processes.iter().position(|process| Some((process.id, process.incarnation)) == from);
-        if same.is_none() {
+        // When the selection must be checked, a host has the module select again. Here the stream ends and is resumed,
+        // which does the same.
+        self.stream.take_if(|stream| stream.subscription.needs_check() && stream.in_flight.is_empty());
+        // The stream is also lost at random, and when its process cannot serve it any more.
+        let current_source = match &self.stream {
+            Some(stream) if self.rng.u8(..LOST_ONE_IN) > 0 => Some(stream.source),
+            _ => None,
+        };
+        let current = processes.iter().position(|process| Some(StreamSource::from_process(process)) == current_source);
+        if current.is_none() {
             self.stream = None;
         }
         if processes.is_empty() || self.seen.refused.is_some() {
             return Ok(());
         }
-        let process = processes.swap_remove(same.unwrap_or_else(|| self.rng.usize(..processes.len())));
-        let from = (process.id, process.incarnation);
+        let process = processes.swap_remove(current.unwrap_or_else(|| self.rng.usize(..processes.len())));
+        let source = StreamSource::from_process(process);
         let Some(running) = &mut process.running else { return Ok(()) };
-        if same.is_none() {
+        if current.is_none() {
             let subscription = self.resume(&mut *running.machine)?;
             self.seen.streams += u64::from(subscription.is_some());
-            self.stream = subscription.map(|subscription| Stream { from, subscription, on_the_way: VecDeque::new() });
+            self.stream = subscription.map(|subscription| Stream { source, subscription, in_flight: VecDeque::new() });
         }
         self.read_older(&*running.machine)
     }
 
+    /// Receives all messages in flight, or a random number of them, which may end between two events of one entry.
     fn receive(&mut self) {
-        let Some(Stream { on_the_way, .. }) = &mut self.stream else { return };
-        // A part may end between two events of one entry.
-        let count = if self.rng.bool() { on_the_way.len() } else { self.rng.usize(..=on_the_way.len()) };
-        for message in on_the_way.drain(..count) {
-            self.seen.position = message.as_ref().map_or_else(|progress| *progress, |event| event.position);
-            self.seen.received.extend(message.ok());
+        let Some(Stream { in_flight, .. }) = &mut self.stream else { return };
+        let count = if self.rng.bool() { in_flight.len() } else { self.rng.usize(..=in_flight.len()) };
+        for message in in_flight.drain(..count) {
+            match message {
+                StreamMessage::Event(event) => {
+                    self.seen.position = event.position;
+                    self.seen.received.push(event);
+                }
+                StreamMessage::Progress(position) => self.seen.position = position,
+            }
         }
     }
 
@@ -177,7 +208,8 @@ impl Subscriber {
         };
         let Some(reader) = machine.reader() else { return Ok(None) };
         let rewound = reader.rewind(selected, after, &Default::default())?;
-        // A host refuses to resume across a recheck. Streams are lost at random here, so any scenario with one would fail.
+        // A host refuses to resume across a recheck. Streams are lost at random here, so any scenario with one would
+        // fail.
         Ok(rewound.and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok()).map(Rewound::assumed))
     }
 
@@ -194,9 +226,10 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Gives up the events that have left the window.
+    /// Gives up the events that have left the window, and ends the stream. The next one resumes after them.
     fn skip(&mut self, OutsideWindow { oldest }: OutsideWindow) {
         self.seen.skipped.push((self.seen.position, oldest));
-        (self.seen.position, self.stream) = (oldest, None);
+        self.seen.position = oldest;
+        self.stream = None;
     }
 }

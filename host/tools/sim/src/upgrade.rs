@@ -1,5 +1,6 @@
-//! Two engines: an operator who upgrades one host after the other, and what hosts do from time to time for a machine that waits.
-//! The decisions are the hosts' own (`telegraft_node::engines`). The operator follows `docs/operating/upgrade.md`.
+//! Two engines: an operator who upgrades one host after the other, and what hosts do from time to time for a machine
+//! that waits. The decisions are the hosts' own (`telegraft_node::engines`). The operator follows
+//! `docs/operating/upgrade.md`.
 
 use std::cmp::Reverse;
 
@@ -38,14 +39,15 @@ fn next_engine() -> String {
     format!("{name}{}", settings + 1)
 }
 
-/// Makes a decision that depends on the standing of a node's replica. `None` if no process runs.
-fn decide<T>(process: &Process, by: impl FnOnce(&Standing<'_>) -> T) -> Option<T> {
+/// Calls `decide` with the state of a node's replica, as the decisions about engines need it. `None` if no process
+/// runs, or if its machine has no engine.
+fn decide<T>(process: &Process, decide: impl FnOnce(&Standing<'_>) -> T) -> Option<T> {
     let running = process.running.as_ref()?;
     let active = running.machine.reader()?.active();
-    Some(by(&Standing {
+    Some(decide(&Standing {
         active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
         is_halted: running.is_halted(),
-        waits_for: running.machine.waits_for().filter(|_| !running.is_quarantined),
+        waits_for: if running.is_quarantined { None } else { running.machine.waits_for() },
         applied: running.machine.applied_index(),
         first: process.disk.first_index(),
         commit: running.node.raft().commit_index(),
@@ -53,12 +55,17 @@ fn decide<T>(process: &Process, by: impl FnOnce(&Standing<'_>) -> T) -> Option<T
     }))
 }
 
+/// The running process of a node, unless it is paused at `now`.
+fn unpaused(process: &Process, now: Micros) -> Option<&Running> {
+    if process.paused_until <= now { process.running.as_ref() } else { None }
+}
+
 impl World {
     /// Lets each host look at its machine, and the operator take the next step.
     pub(crate) fn upkeep(&mut self) -> Result<(), Violation> {
         for node in self.judge.newest_members().all() {
             let process = &self.processes[&node];
-            let Some(running) = process.running.as_ref().filter(|_| process.paused_until <= self.now) else { continue };
+            let Some(running) = unpaused(process, self.now) else { continue };
             let leads = running.node.raft().role() == Role::Leader;
             if running.fetch.is_none() && decide(process, |replica| replica.seeks_state()) == Some(true) {
                 self.seek_state(node)?;
@@ -71,13 +78,17 @@ impl World {
         self.continue_upgrade()
     }
 
-    /// Asks the other hosts for a state with which a node's machine can continue, and fetches the first one.
+    /// Asks the other hosts for a state with which a node's machine can continue, and fetches the first one. A host
+    /// that could have such a state, but offers no recent snapshot, is asked to take one.
     fn seek_state(&mut self, node: NodeId) -> Result<(), Violation> {
         for other in self.judge.newest_members().all() {
             let own = &self.processes[&node];
             let process = &self.processes[&other];
             let oldest = decide(process, |replica| replica.oldest_state_for(&own.engine)).flatten();
-            let Some(oldest) = oldest.filter(|_| other != node && self.answers(other, node)) else { continue };
+            let Some(oldest) = oldest else { continue };
+            if other == node || !self.answers(other, node) {
+                continue;
+            }
             match offered_files(process).filter(|info| info.index >= oldest && info.index + 1 >= own.disk.first_index())
             {
                 Some(info) if decide(own, |replica| replica.can_use(info.index)) == Some(true) => {
@@ -85,7 +96,9 @@ impl World {
                 }
                 Some(_) => {}
                 None => {
-                    self.running(other).into_iter().for_each(Running::want_snapshot);
+                    if let Some(running) = self.running(other) {
+                        running.want_snapshot();
+                    }
                     self.start_machine(other);
                 }
             }
@@ -93,15 +106,15 @@ impl World {
         Ok(())
     }
 
-    /// The engines of the voters, as a node knows them.
+    /// The engines of the voters, as a node knows them: `None` for each voter that it cannot reach.
     fn engines_seen_by(&self, node: NodeId) -> Vec<Option<&str>> {
         let engine =
             |voter: &NodeId| (*voter == node || self.answers(*voter, node)).then(|| &*self.processes[voter].engine);
         self.judge.newest_members().voters.iter().map(engine).collect()
     }
 
-    /// Lets a leader propose the engine of most voters, if it is time. Returns whether it does. Unlike a host, it does not hold
-    /// writes back meanwhile: the next leader would not either.
+    /// Lets a leader propose the engine of most voters, if it is time. Returns whether it does. Unlike a host, it does
+    /// not hold writes back meanwhile: the next leader would not either.
     fn set_engine(&mut self, node: NodeId) -> bool {
         let Some(engine) = engines::of_most(&self.engines_seen_by(node)).map(|most| (*most).to_owned()) else {
             return false;
@@ -116,33 +129,41 @@ impl World {
         true
     }
 
-    /// Lets a leader whose machine is halted pass leadership to a voter whose machine runs, or to one that can propose its engine.
+    /// Lets a leader whose machine is halted pass leadership to a voter whose machine runs, or to one that can propose
+    /// its engine.
     fn pass_on_if_halted(&mut self, node: NodeId) {
-        let running =
-            |id: NodeId| self.processes[&id].running.as_ref().filter(|_| id == node || self.answers(id, node));
-        let awaits_entry = |it: &Running| !it.is_quarantined && it.machine.waits_for() == Some(WaitsFor::Entry);
-        let Some(own) = running(node).filter(|own| own.is_halted()) else { return };
-        let voters = self.judge.newest_members().voters.iter().filter_map(|id| Some((*id, running(*id)?)));
-        let fit = voters.filter(|(_, it)| !it.is_halted() || (awaits_entry(it) && !awaits_entry(own)));
-        let mut fit: Vec<_> = fit.map(|(id, it)| (it.is_halted(), Reverse(it.machine.applied_index()), id)).collect();
-        fit.sort_unstable();
-        // A host tries the next one if a transfer does not succeed.
-        let at = if self.rng.u8(..3) == 0 { self.rng.usize(..fit.len().max(1)) } else { 0 };
-        if let Some((_, _, to)) = fit.get(at) {
+        let reachable_process = |id: NodeId| {
+            if id == node || self.answers(id, node) { self.processes[&id].running.as_ref() } else { None }
+        };
+        let awaits_entry =
+            |running: &Running| !running.is_quarantined && running.machine.waits_for() == Some(WaitsFor::Entry);
+        let Some(own) = reachable_process(node).filter(|own| own.is_halted()) else { return };
+        let voters = self.judge.newest_members().voters.iter().filter_map(|id| Some((*id, reachable_process(*id)?)));
+        // Machines that run come first, and among them the one that has applied most.
+        let mut candidates: Vec<_> = voters
+            .filter(|(_, voter)| !voter.is_halted() || (awaits_entry(voter) && !awaits_entry(own)))
+            .map(|(id, voter)| (voter.is_halted(), Reverse(voter.machine.applied_index()), id))
+            .collect();
+        candidates.sort_unstable();
+        // A host tries the next candidate if a transfer does not succeed. A random choice stands in for that.
+        let choice = if self.rng.u8(..3) == 0 { self.rng.usize(..candidates.len().max(1)) } else { 0 };
+        if let Some((_, _, to)) = candidates.get(choice) {
             self.input(node, Input::TransferLeader(*to));
         }
     }
 
-    /// Upgrades the next host when the one before it is ready. If the machine is stuck, returns a voter to its old version.
+    /// Upgrades the next host when the one before it is ready. If the machine is stuck, returns a voter to its old
+    /// version.
     fn continue_upgrade(&mut self) -> Result<(), Violation> {
         let Some(upgrade) = &self.upgrade else { return Ok(()) };
         let members = self.judge.newest_members().all();
-        let running =
-            |id: &NodeId| self.processes[id].running.as_ref().filter(|_| self.processes[id].paused_until <= self.now);
+        let running = |id: &NodeId| unpaused(&self.processes[id], self.now);
         let is_stalled = self.now > upgrade.stepped_at.max(self.settings.faults_for) + STALLED_AFTER
             && members.iter().filter_map(running).any(Running::is_halted);
         if upgrade.is_hasty {
-            let applied = members.iter().filter_map(running).map(|it| it.machine.applied_index()).max();
+            // A hasty operator restarts all hosts at once, as soon as some log has an entry that no machine has
+            // applied.
+            let applied = members.iter().filter_map(running).map(|replica| replica.machine.applied_index()).max();
             if !self.healed && members.iter().all(|id| Some(self.processes[id].disk.last_index()) <= applied) {
                 return Ok(());
             }
@@ -150,7 +171,8 @@ impl World {
             return all.into_iter().try_for_each(|id| self.restart_with(id, true));
         }
         if is_stalled {
-            // It must be able to lead, and to apply the log without a snapshot from a halted leader.
+            // The voter must be able to lead, and to apply the log without a snapshot from a halted leader. So it is
+            // the upgraded one with the longest log, and the shuffle breaks ties.
             let mut voters: Vec<NodeId> = self.judge.newest_members().voters.iter().copied().collect();
             self.rng.shuffle(&mut voters);
             voters.retain(|id| upgrade.done.contains(id));
@@ -158,17 +180,20 @@ impl World {
                 return self.restart_with(voter, false);
             }
         }
+        // An upgraded host is ready if its machine runs, or if the machine cannot move to its engine yet anyway.
         let is_ready = |id: &NodeId| {
             let moves_here = || engines::is_due(&self.engines_seen_by(*id), &self.processes[id].engine);
-            running(id).is_some_and(|it| !it.is_halted() || !moves_here())
+            running(id).is_some_and(|replica| !replica.is_halted() || !moves_here())
         };
         // A planned stop waits for the writes that are under way.
-        let can_stop = |it: &Running| it.is_halted() || it.machine.applied_index() == it.node.raft().last_index();
+        let can_stop = |replica: &Running| {
+            replica.is_halted() || replica.machine.applied_index() == replica.node.raft().last_index()
+        };
         if self.now < upgrade.pause_until || !upgrade.done.last().is_none_or(is_ready) {
             return Ok(());
         }
-        let rest: Vec<NodeId> = members.iter().copied().filter(|id| !upgrade.done.contains(id)).collect();
-        let next = rest.get((self.settings.seed as usize / 4) % rest.len().max(1));
+        let remaining: Vec<NodeId> = members.iter().copied().filter(|id| !upgrade.done.contains(id)).collect();
+        let next = remaining.get((self.settings.seed as usize / 4) % remaining.len().max(1));
         match next.filter(|id| running(id).is_some_and(can_stop)) {
             Some(next) => self.restart_with(*next, true),
             None => Ok(()),
@@ -184,7 +209,9 @@ impl World {
         process.engine = if is_new { next_engine() } else { engine_name().to_owned() };
         process.machine_disk.set_engine(&process.engine);
         upgrade.done.retain(|id| *id != node);
-        upgrade.done.extend(is_new.then_some(node));
+        if is_new {
+            upgrade.done.push(node);
+        }
         upgrade.stepped_at = self.now;
         upgrade.is_hasty = false;
         upgrade.pause_until = self.now + down_for + if is_new { self.rng.u64(..600_000) } else { RETURNED_FOR };
@@ -202,7 +229,8 @@ impl World {
                     running.machine.waits_for()
                 ));
             }
-            self.upgrade.as_ref().filter(|it| !it.done.contains(&id)).map(|_| format!("node {id} cannot be upgraded"))
+            let lacks_upgrade = self.upgrade.as_ref().is_some_and(|upgrade| !upgrade.done.contains(&id));
+            lacks_upgrade.then(|| format!("node {id} cannot be upgraded"))
         })
     }
 }

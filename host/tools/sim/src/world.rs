@@ -27,32 +27,57 @@ use crate::{
 /// Number of operations that each client must complete after the faults have ended.
 pub(crate) const OPERATIONS_AFTER: u64 = 2;
 
+/// Something that happens at a simulated time.
+///
+/// A `u64` after a node's id is the incarnation of the process for which the event was scheduled. The event is dropped
+/// if that process has ended, and waits while it is paused.
 pub(crate) enum Event {
+    /// A tick of a process's clock.
     Tick(NodeId, u64),
+    /// A process takes a turn with the inputs that it has collected.
     Turn(NodeId, u64),
+    /// A message arrives at its receiver.
     Deliver(Box<Message>),
+    /// The log stage has synced its batch.
     LogDone(NodeId, u64),
+    /// The machine stage has taken the time that this job needs.
     MachineDone(NodeId, u64, Box<MachineJob>),
-    SnapshotSent {
-        node: NodeId,
-        incarnation: u64,
-        to: NodeId,
-        arrived: bool,
-    },
+    /// The sender of a snapshot learns whether it has arrived.
+    SnapshotSent { node: NodeId, incarnation: u64, to: NodeId, arrived: bool },
+    /// A client's timer expires: the client's number, and the attempt during which it was set.
     ClientWakes(usize, u64),
+    /// A request arrives: the node, the client's number, its attempt, and the request.
     ToNode(NodeId, usize, u64, Box<Request>),
+    /// A reply arrives: the client's number, its attempt, and the reply.
     ToClient(usize, u64, Box<Reply>),
+    /// The fault with this number in the plan begins.
     Inject(usize),
+    /// The fault with this number in the plan ends.
     EndFault(usize),
+    /// A node starts, if it is down and may run.
     Restart(NodeId),
+    /// The period of faults ends.
     Heal,
+    /// The world checks whether the group has recovered.
     CheckConvergence,
     /// A timer of an external driver: its owner and its number.
     Timer(u64, u64),
+    /// The subscriber with this number takes a turn.
     SubscriberTurn(usize),
+    /// A process takes the next step in fetching a snapshot.
     Fetch(NodeId, u64),
+    /// A process repairs its quarantined machine.
     Repair(NodeId, u64),
+    /// The hosts look after their waiting machines, and the operator continues the upgrade.
     Upkeep,
+}
+
+/// A crash that happens to the next process that reaches a certain point.
+pub(crate) struct ArmedCrash {
+    pub point: Point,
+    /// Whether the disks also lose data that was not synced.
+    pub loses_power: bool,
+    pub down_for: Micros,
 }
 
 /// Counters of a run.
@@ -135,32 +160,40 @@ impl Upgrade {
 pub struct World {
     pub(crate) settings: Settings,
     pub(crate) now: Micros,
+    /// Number of events that were scheduled so far. It orders events that have the same time.
     pub(crate) sequence: u64,
     pub(crate) queue: BTreeMap<(Micros, u64), Event>,
     pub(crate) rng: Rng,
     pub(crate) processes: BTreeMap<NodeId, Process>,
+    /// The log disks of `processes` again, so that the checkers can read all of them while one process is borrowed.
     pub(crate) disks: BTreeMap<NodeId, LogDisk>,
     pub(crate) network: Network,
+    /// The faults by their numbers; `None` for one that is left out.
     pub(crate) plan: Vec<Option<Planned>>,
     pub(crate) clients: Vec<Client>,
     pub(crate) subscribers: Vec<Subscriber>,
     /// The time by which a driver has set all clocks forward.
     pub(crate) advanced: Micros,
+    /// For each client, the number of writes and linearizable reads that it has completed since the faults ended.
     pub(crate) done_since_heal: Vec<u64>,
     pub(crate) seen: Seen,
     pub(crate) judge: Judge,
     pub(crate) trace: Trace,
+    /// Whether the faults of the current period have ended.
     pub(crate) healed: bool,
+    /// Whether the operator has activated another module for some time.
     pub(crate) swapped: bool,
     /// Crashes that happen when a process reaches a point.
-    pub(crate) armed: Vec<(Point, bool, Micros)>,
+    pub(crate) armed: Vec<ArmedCrash>,
     /// Number of messages about leadership transfers that the network will lose next.
     pub(crate) transfers_lost: u32,
     /// Whether links stay cut after the faults.
     pub(crate) permanently_cut: bool,
     /// The node that is lost permanently, if there is one.
     pub(crate) lost: Option<NodeId>,
+    /// Number of faults that were injected.
     pub(crate) faults: u64,
+    /// Whether the group has recovered from the current period.
     pub(crate) finished: bool,
     pub(crate) modules: Modules,
     /// The external clients of a driven world, which has no clients of its own.
@@ -262,6 +295,7 @@ impl World {
         })
     }
 
+    /// Schedules the first period: the start of the voters and the clients, the faults, and their end.
     fn begin(&mut self) {
         for id in 1..=self.settings.voters {
             let at = self.rng.u64(..50_000);
@@ -313,8 +347,9 @@ impl World {
             return;
         }
         let incarnation = process.incarnation;
-        let due = process.running.as_mut().map(|running| std::mem::replace(&mut running.turn_due, true));
-        if due == Some(false) {
+        let Some(running) = &mut process.running else { return };
+        if !running.turn_due {
+            running.turn_due = true;
             // Let inputs that arrive close together share a turn.
             let delay = self.rng.u64(20..400);
             self.after(delay, Event::Turn(node, incarnation));

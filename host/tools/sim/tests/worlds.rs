@@ -48,10 +48,10 @@ fn fail(why: &str) -> ! {
     std::process::exit(1);
 }
 
-fn assert_passes(of: &Run) -> Report {
-    let report = run(of);
+fn assert_passes(seed_run: &Run) -> Report {
+    let report = run(seed_run);
     if let Some(violation) = &report.violation {
-        fail(&format!("seed {}: {violation}\n  {}", of.seed, of.replay_command()));
+        fail(&format!("seed {}: {violation}\n  {}", seed_run.seed, seed_run.replay_command()));
     }
     report
 }
@@ -138,21 +138,24 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
     let observed = world.observed().unwrap();
     let committed = &world.judge().committed;
     assert!(observed.firings.len() > 5 && observed.firings.iter().any(|firing| firing.failures > 0), "{observed:?}");
-    assert!(observed.subscribers.iter().all(|seen| seen.received.len() > 5 && seen.streams > 5), "{observed:?}");
+    assert!(
+        observed.subscribers.iter().all(|subscriber| subscriber.received.len() > 5 && subscriber.streams > 5),
+        "{observed:?}"
+    );
     type Mistake = fn(&mut Observed);
     let mistakes: [(char, Mistake); 9] = [
-        ('N', |it| drop(it.subscribers[0].received.remove(2))),
-        ('N', |it| drop(it.subscribers[1].received.pop())),
-        ('N', |it| it.subscribers[2].received.swap(2, 3)),
-        ('N', |it| it.subscribers[3].received.extend_from_within(..1)),
-        ('N', |it| it.subscribers[0].received = it.subscribers[1].received.clone()),
-        ('N', |it| {
-            let seen = &mut it.subscribers[2];
-            seen.skipped.push((seen.begun, seen.received.remove(0).position));
+        ('N', |observations| drop(observations.subscribers[0].received.remove(2))),
+        ('N', |observations| drop(observations.subscribers[1].received.pop())),
+        ('N', |observations| observations.subscribers[2].received.swap(2, 3)),
+        ('N', |observations| observations.subscribers[3].received.extend_from_within(..1)),
+        ('N', |observations| observations.subscribers[0].received = observations.subscribers[1].received.clone()),
+        ('N', |observations| {
+            let subscriber = &mut observations.subscribers[2];
+            subscriber.skipped.push((subscriber.begun, subscriber.received.remove(0).position));
         }),
-        ('A', |it| it.firings[2].time_us = it.firings[2].at_us - 1),
-        ('A', |it| it.firings.extend_from_within(..1)),
-        ('A', |it| drop(it.firings.pop())),
+        ('A', |observations| observations.firings[2].time_us = observations.firings[2].at_us - 1),
+        ('A', |observations| observations.firings.extend_from_within(..1)),
+        ('A', |observations| drop(observations.firings.pop())),
     ];
     for (number, (checker, mistake)) in mistakes.into_iter().enumerate() {
         let mut wrong = observed.clone();
@@ -170,9 +173,9 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
 fn seeds_that_once_failed_pass() {
     let all = regressions();
     assert!(!all.is_empty());
-    for Regression { run: of, bug } in &all {
-        eprintln!("seed {} once showed {bug}", of.seed);
-        assert_passes(of);
+    for Regression { run: seed_run, bug } in &all {
+        eprintln!("seed {} once showed {bug}", seed_run.seed);
+        assert_passes(seed_run);
     }
 }
 
@@ -181,11 +184,11 @@ fn seeds_that_once_failed_pass() {
 #[test]
 fn found_seeds_still_show_their_bug() {
     use telegraft_raft::defects;
-    for Regression { run: of, bug } in regressions() {
+    for Regression { run: seed_run, bug } in regressions() {
         let class = telegraft_sim::defects::named(&bug).unwrap_or_else(|| panic!("there is no bug {bug}"));
         defects::choose(Some(class.defect));
-        let report = run(&of);
+        let report = run(&seed_run);
         defects::choose(None);
-        assert!(report.violation.is_some(), "seed {} no longer shows {bug}: find another", of.seed);
+        assert!(report.violation.is_some(), "seed {} no longer shows {bug}: find another", seed_run.seed);
     }
 }

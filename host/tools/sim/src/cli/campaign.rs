@@ -53,6 +53,7 @@ pub struct Arguments {
     json: bool,
 }
 
+/// Runs the campaign, and prints its report. Returns whether all seeds passed.
 pub fn run(arguments: &Arguments) -> Result<bool> {
     // Draw a number that is small enough to be typed by hand.
     let first = arguments.first.unwrap_or_else(|| fastrand::u64(..1_000_000_000));
@@ -63,15 +64,15 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     if !arguments.json {
         println!("seeds {first} to {last}, nodes with {}", describe(machine));
     }
-    let begun = Instant::now();
-    let (tally, ran, failed) = all(arguments, first, machine)?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let started_at = Instant::now();
+    let CampaignResult { tally, world_count, failed } = run_seeds(arguments, first, machine)?;
+    let seconds = started_at.elapsed().as_secs_f64();
     let simulated = tally.simulated as f64 / 1e6;
-    let passed = ran - failed.len() as u64;
-    let clean = failed.is_empty();
-    let mut seeds = Vec::new();
+    let passed = world_count - failed.len() as u64;
+    let all_passed = failed.is_empty();
+    let mut failures_json = Vec::new();
     for (number, report) in failed.into_iter().enumerate() {
-        seeds.push(format!("{{\"seed\":{},\"violation\":{:?}}}", report.run.seed, explain(&report)));
+        failures_json.push(format!("{{\"seed\":{},\"violation\":{:?}}}", report.run.seed, explain(&report)));
         if !arguments.json {
             report_failure(report, number < REPORTED_IN_FULL)?;
         }
@@ -80,8 +81,8 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
         println!(
             "{{\"first\":{first},\"seeds\":{},\"passed\":{passed},\"failed\":[{}],\"simulated_s\":{simulated:.1},\"wall_s\":{seconds:.1},\
              \"events\":{},\"operations\":{},\"unknown\":{},\"entries\":{},\"checks\":{},\"faults\":{},\"counts\":{}}}",
-            ran,
-            seeds.join(","),
+            world_count,
+            failures_json.join(","),
             tally.events,
             tally.operations,
             tally.unknown,
@@ -103,9 +104,9 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             tally.checks,
         );
         print!("{}", tally.counts);
-        println!("{passed} passed, {} failed", ran - passed);
+        println!("{passed} passed, {} failed", world_count - passed);
     }
-    Ok(clean)
+    Ok(all_passed)
 }
 
 fn describe(machine: MachineKind) -> &'static str {
@@ -115,8 +116,18 @@ fn describe(machine: MachineKind) -> &'static str {
     }
 }
 
-/// Runs all seeds. Returns the sum of their counters, the number of worlds, and the reports of failed ones in order.
-fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally, u64, Vec<Report>)> {
+/// The results of all worlds of a campaign.
+struct CampaignResult {
+    /// The sum of the worlds' counters.
+    tally: Tally,
+    /// Number of worlds that were run. `--focus` may leave out some seeds.
+    world_count: u64,
+    /// The reports of the worlds that failed, in the order of their seeds.
+    failed: Vec<Report>,
+}
+
+/// Runs all seeds from `first` on, in parallel.
+fn run_seeds(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<CampaignResult> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if arguments.jobs == 0 { cores } else { arguments.jobs };
     let bar = bar(arguments.seeds, "seeds");
@@ -140,11 +151,11 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
             }
             let report = run.report()?;
             ran.fetch_add(1, Relaxed);
-            let mut collected = collected.lock();
-            collected.0.add(&report.tally);
+            let (tally, failed) = &mut *collected.lock();
+            tally.add(&report.tally);
             if report.violation.is_some() {
-                collected.1.push(report);
-                bar.set_message(format!("{} failed", collected.1.len()));
+                failed.push(report);
+                bar.set_message(format!("{} failed", failed.len()));
             }
         }
     };
@@ -160,7 +171,7 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
     bar.finish_and_clear();
     let (tally, mut failed) = collected.into_inner();
     failed.sort_by_key(|report| report.run.seed);
-    Ok((tally, ran.into_inner(), failed))
+    Ok(CampaignResult { tally, world_count: ran.into_inner(), failed })
 }
 
 /// Creates a progress bar, which is hidden without a terminal.
@@ -188,15 +199,15 @@ fn report_failure(report: Report, in_full: bool) -> Result<()> {
     if !in_full {
         return Ok(());
     }
-    let all = report.run.plan().len();
+    let fault_count = report.run.plan().len();
     let bar = bar(0, "attempts with fewer faults");
-    let smallest = shrink(report, |tries, left| {
+    let smallest = shrink(report, |tries, remaining| {
         bar.set_position(tries as u64);
-        bar.set_message(format!("{left} faults left"));
+        bar.set_message(format!("{remaining} faults left"));
     })?;
     bar.finish_and_clear();
     let kept = smallest.run.plan().into_iter().flatten().count();
-    println!("  shrunk to {kept} of {all} faults: {}", smallest.run.replay_command());
+    println!("  shrunk to {kept} of {fault_count} faults: {}", smallest.run.replay_command());
     println!("  {}", explain(&smallest));
     let traced = Run { trace: true, ..smallest.run.clone() }.report()?;
     let from = traced.lines.len().saturating_sub(TRACE_LINES);

@@ -31,10 +31,11 @@ pub struct Arguments {
     json: bool,
 }
 
-/// The results for one bug.
+/// The results of all searches for one bug.
 struct Hunt {
     /// Number of seeds until the bug was found, for each successful search.
     tries: Vec<u64>,
+    /// The letters of the checkers that have found the bug.
     checkers: BTreeSet<char>,
     /// A seed that fails because of the bug.
     example: Option<u64>,
@@ -47,10 +48,10 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     let wanted =
         |class: &&Class| (arguments.only.is_empty() && !class.is_rare) || arguments.only.contains(&class.number);
     let classes: Vec<&Class> = CLASSES.iter().chain(FOUND_HERE).filter(wanted).collect();
-    let shipped = classes.iter().filter(|class| !is_ours(class)).count();
+    let foreign_count = classes.iter().filter(|class| !is_ours(class)).count();
     let hunts = hunt_all(&classes, arguments)?;
 
-    let mut found = 0;
+    let mut foreign_found = 0;
     let mut ours_found = 0;
     let mut sound = true;
     if !arguments.json {
@@ -61,18 +62,24 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     }
     for (class, hunt) in classes.iter().zip(hunts) {
         let Some(hunt) = hunt else { continue };
-        *if is_ours(class) { &mut ours_found } else { &mut found } += usize::from(hunt.is_success(arguments));
+        if hunt.is_success(arguments) {
+            if is_ours(class) {
+                ours_found += 1;
+            } else {
+                foreign_found += 1;
+            }
+        }
         print(class, &hunt, arguments);
         if let Some(seed) = hunt.unsound {
             sound = false;
             println!("     seed {seed} fails without any bug reintroduced: fix that first");
         }
     }
-    if classes.len() > shipped {
-        println!("{ours_found} of {} bugs of Telegraft itself found again", classes.len() - shipped);
+    if classes.len() > foreign_count {
+        println!("{ours_found} of {} bugs of Telegraft itself found again", classes.len() - foreign_count);
     }
-    println!("{found} of {shipped} found");
-    Ok(sound && found + ours_found == classes.len())
+    println!("{foreign_found} of {foreign_count} found");
+    Ok(sound && foreign_found + ours_found == classes.len())
 }
 
 /// Searches for all classes on all cores. Returns the results in the order of the classes.
@@ -117,8 +124,8 @@ fn print(class: &Class, hunt: &Hunt, arguments: &Arguments) {
             class.name,
             hunt.is_success(arguments),
             arguments.times,
-            median.map_or("null".to_owned(), |m| m.to_string()),
-            hunt.example.map_or("null".to_owned(), |s| s.to_string()),
+            median.map_or("null".to_owned(), |median| median.to_string()),
+            hunt.example.map_or("null".to_owned(), |seed| seed.to_string()),
         );
     } else {
         println!(
@@ -127,7 +134,7 @@ fn print(class: &Class, hunt: &Hunt, arguments: &Arguments) {
             class.name,
             format!("{times} of {}", arguments.times),
             checkers,
-            median.map_or(format!("> {}", arguments.seeds), |m| m.to_string()),
+            median.map_or(format!("> {}", arguments.seeds), |median| median.to_string()),
             hunt.example.map_or_else(String::new, |seed| seed.to_string()),
         );
     }
@@ -139,6 +146,8 @@ fn is_ours(class: &Class) -> bool {
     class.number > 100
 }
 
+/// Searches for one bug several times, each time in another range of seeds, up to the first seed that fails with the
+/// bug and passes without it. Calls `done` after each search.
 fn hunt(class: &Class, arguments: &Arguments, mut done: impl FnMut()) -> Result<Hunt> {
     let mut hunt = Hunt { tries: Vec::new(), checkers: BTreeSet::new(), example: None, unsound: None };
     for time in 0..arguments.times {
@@ -149,6 +158,7 @@ fn hunt(class: &Class, arguments: &Arguments, mut done: impl FnMut()) -> Result<
             let report = run.report();
             defects::choose(None);
             let Some(violation) = report?.violation else { continue };
+            // The same seed without the bug must pass, or the failure proves nothing.
             if run.report()?.violation.is_some() {
                 hunt.unsound = Some(seed);
                 continue;

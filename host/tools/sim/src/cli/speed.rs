@@ -19,7 +19,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     for (machine, name) in [(MachineKind::Wasm, "with the Wasm guest"), (MachineKind::Plain, "with a plain machine")] {
         // The first run compiles the modules.
         Run { voters: 3, ..Run::of(arguments.first, machine) }.report()?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut simulated = 0;
         let mut operations = 0;
         for seed in arguments.first..arguments.first + arguments.seeds {
@@ -30,7 +30,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             simulated += report.tally.simulated;
             operations += report.tally.operations;
         }
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started_at.elapsed().as_secs_f64();
         let simulated = simulated as f64 / 1e6;
         println!(
             "three nodes {name}: {:.0} simulated seconds per second on one core ({simulated:.0} s in {seconds:.2} s, {:.1} operations per simulated second)",

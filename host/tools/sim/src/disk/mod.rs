@@ -1,6 +1,6 @@
 //! A node's log on a simulated disk that fails like a real one. In a power loss, unsynced data may be lost in whole or
-//! in part; a sync may fail and discard the dirty pages; the disk may be full; bits may flip. Owns the file's bytes,
-//! the difference between written and durable data, and the recovery when a process starts.
+//! in part; a sync may fail and discard the dirty pages; the disk may be full; bits may flip. This module has the
+//! file's bytes, the difference between written and durable data, and the recovery when a process starts.
 
 mod record;
 
@@ -56,9 +56,11 @@ struct Disk {
     file: Vec<u8>,
     /// Number of bytes of `file` that survive a power loss.
     synced: usize,
-    /// What a new process knows of `synced`. As in the real log, a flaw before it is damage, and one after it a torn write.
+    /// What a new process knows of `synced`. As in the real log, a flaw before this length is damage, and one after it
+    /// is a torn write.
     recorded: usize,
-    /// The least that a power loss leaves of `recorded`: the record of the last sync is not synced itself.
+    /// The value to which `recorded` may fall back in a power loss, because the record of the last sync is not synced
+    /// itself.
     recorded_durably: usize,
     /// Writes that have not been reported as durable yet.
     pending: Vec<LogWrite>,
@@ -110,7 +112,7 @@ impl LogDisk {
         let mut disk = self.0.borrow_mut();
         let mut view = View::default();
         let mut problem = None;
-        let intact = record::read(&disk.file, |record| {
+        let intact_bytes = record::read(&disk.file, |record| {
             if problem.is_none() {
                 problem = view.take(&record).err();
             }
@@ -118,15 +120,19 @@ impl LogDisk {
         if let Some(problem) = problem {
             return Err(OpenError::Contradiction(problem));
         }
-        if intact < disk.recorded && !defects::active(Defect::CorruptionTakenForTornTail) {
-            return Err(OpenError::Damaged { at: intact });
+        // A flaw in synced data must be refused. Class 30 cuts it off like a torn write.
+        if intact_bytes < disk.recorded && !defects::active(Defect::CorruptionTakenForTornTail) {
+            return Err(OpenError::Damaged { at: intact_bytes });
         }
-        if intact >= disk.recorded && defects::active(Defect::TornWriteAccepted) {
-            let _ = record::read_leniently(&disk.file[intact..]).map(|record| view.take(&record));
+        // A torn record must be dropped. Class 31 accepts what it can read of it.
+        if intact_bytes >= disk.recorded && defects::active(Defect::TornWriteAccepted) {
+            let _ = record::read_leniently(&disk.file[intact_bytes..]).map(|record| view.take(&record));
         }
-        disk.file.truncate(intact);
+        disk.file.truncate(intact_bytes);
         // Without this sync, data that a previous process wrote but never synced would be trusted now and lost later.
-        (disk.synced, disk.recorded, disk.recorded_durably) = (intact, intact, intact);
+        disk.synced = intact_bytes;
+        disk.recorded = intact_bytes;
+        disk.recorded_durably = intact_bytes;
         disk.pending.clear();
         disk.poisoned = false;
         disk.next_error = None;
@@ -150,6 +156,7 @@ impl LogDisk {
             disk.next_error = None;
             let half = before + (disk.file.len() - before) / 2;
             disk.file.truncate(half);
+            // A write that does not fit must fail. Class 32 reports success, although nothing was written.
             if defects::active(Defect::FullDiskIgnored) {
                 disk.file.truncate(before);
                 return Ok(());
@@ -169,13 +176,17 @@ impl LogDisk {
         disk.refuse_if_poisoned()?;
         if disk.next_error.take() == Some(IoError::Failed) {
             disk.file.truncate(disk.synced);
+            // After a failed sync, the dirty pages are gone. Class 29 retries, and takes the second sync for a success.
             if !defects::active(Defect::SyncRetried) {
                 disk.poisoned = true;
                 return Err(LogFault::new("the sync failed"));
             }
         }
+        // Writes may be reported as durable only after the sync. Class 4 reports them without it.
         if !defects::active(Defect::AcknowledgedBeforeSync) {
-            (disk.recorded_durably, disk.synced, disk.recorded) = (disk.synced, disk.file.len(), disk.file.len());
+            disk.recorded_durably = disk.synced;
+            disk.synced = disk.file.len();
+            disk.recorded = disk.file.len();
         }
         disk.syncs += 1;
         for write in std::mem::take(&mut disk.pending) {
@@ -190,24 +201,25 @@ impl LogDisk {
         self.0.borrow_mut().pending.clear();
     }
 
-    /// Simulates a power loss. Of the unsynced data, a prefix has reached the disk, and its end may be zeros; or the file has
-    /// its full length, and any of the pages.
+    /// Simulates a power loss, in one of two ways. Either a prefix of the unsynced data has reached the disk, perhaps
+    /// followed by zeros. Or the file has its full length, and some of its unsynced pages are zeros.
     pub fn lose_power(&self, rng: &mut fastrand::Rng) {
         let disk = &mut *self.0.borrow_mut();
         disk.pending.clear();
         let kept = rng.usize(disk.synced..=disk.file.len());
-        let whole = disk.file.len();
-        let length = if rng.u8(..4) == 0 && kept < whole { rng.usize(kept..=whole) } else { kept };
+        let full_length = disk.file.len();
+        let length = if rng.u8(..4) == 0 && kept < full_length { rng.usize(kept..=full_length) } else { kept };
         // These choices take no numbers from `rng`, so that a recorded seed keeps its other events.
-        let mut pages = rng.clone().fork();
-        if pages.bool() {
+        let mut page_rng = rng.clone().fork();
+        if page_rng.bool() {
             disk.recorded = disk.recorded_durably;
         }
-        if pages.u8(..3) == 0 {
-            disk.file[disk.synced..]
-                .chunks_mut(PAGE_BYTES)
-                .filter(|_| pages.u8(..4) == 0)
-                .for_each(|page| page.fill(0));
+        if page_rng.u8(..3) == 0 {
+            for page in disk.file[disk.synced..].chunks_mut(PAGE_BYTES) {
+                if page_rng.u8(..4) == 0 {
+                    page.fill(0);
+                }
+            }
         } else {
             disk.file.truncate(kept);
             disk.file.resize(length, 0);
@@ -221,7 +233,8 @@ impl LogDisk {
             return false;
         }
         // Data decays long after the record of its sync has reached the disk.
-        (disk.recorded, disk.recorded_durably) = (disk.synced, disk.synced);
+        disk.recorded = disk.synced;
+        disk.recorded_durably = disk.synced;
         let bit = rng.usize(..disk.synced * 8);
         disk.file[bit / 8] ^= 1 << (bit % 8);
         true
@@ -297,7 +310,8 @@ impl LogDisk {
         };
         record::append(&mut disk.file, &Record { base: Some((through, term)), write });
         disk.synced = disk.file.len();
-        (disk.recorded, disk.recorded_durably) = (disk.synced, disk.synced);
+        disk.recorded = disk.synced;
+        disk.recorded_durably = disk.synced;
         Ok(())
     }
 
@@ -337,6 +351,7 @@ impl Disk {
 }
 
 impl View {
+    /// Applies a record that was read from the file.
     fn take(&mut self, record: &Record) -> Result<(), StorageError> {
         if let Some((index, term)) = record.base {
             let meta = SnapshotMeta { index, term, conf_state: ConfState::default() };

@@ -49,6 +49,7 @@ pub fn read(file: &[u8], mut take: impl FnMut(Record)) -> usize {
     at
 }
 
+/// Reads the record at the beginning of `rest`. Returns it with its length in bytes; `None` if it is not intact.
 fn read_one(rest: &[u8]) -> Option<(Record, usize)> {
     let mut head = rest.get(..HEAD_BYTES)?;
     let magic = head.get_u32_le();

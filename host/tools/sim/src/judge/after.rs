@@ -13,14 +13,15 @@ use crate::{
 };
 
 /// Checks the run with everything that the clients observed. A history that is too hard to decide does not pass.
+/// `has_swapped_modules` says whether another module was active for some time.
 ///
 /// # Errors
 /// Violations of **D**, **S** and **X**.
-pub fn judge(judge: &mut Judge, seen: &Seen, swaps: bool) -> Result<(), Violation> {
-    if let Some(absurd) = &seen.absurd {
+pub fn judge(judge: &mut Judge, observations: &Seen, has_swapped_modules: bool) -> Result<(), Violation> {
+    if let Some(absurd) = &observations.absurd {
         return violation('X', format!("a result that no machine should give: {absurd}"));
     }
-    for acknowledged in &seen.acknowledged {
+    for acknowledged in &observations.acknowledged {
         judge.checks += 1;
         match judge.committed_at(acknowledged.index) {
             Some(committed) if committed.data == acknowledged.data => {}
@@ -38,12 +39,12 @@ pub fn judge(judge: &mut Judge, seen: &Seen, swaps: bool) -> Result<(), Violatio
         }
     }
     // While another module is active, the model below would answer differently from the machine.
-    if !swaps {
-        replay(judge, &seen.plain_reads)?;
+    if !has_swapped_modules {
+        replay(judge, &observations.plain_reads)?;
     }
-    match kv::check(&seen.history) {
+    match kv::check(&observations.history) {
         Verdict::Linearizable => Ok(()),
-        not => violation('X', format!("{not}")),
+        verdict => violation('X', format!("{verdict}")),
     }
 }
 
@@ -51,10 +52,10 @@ pub fn judge(judge: &mut Judge, seen: &Seen, swaps: bool) -> Result<(), Violatio
 fn replay(judge: &mut Judge, reads: &[PlainRead]) -> Result<(), Violation> {
     let mut by_index: BTreeMap<Index, Vec<&PlainRead>> = BTreeMap::new();
     for read in reads {
-        if let Consistency::AtLeast(least) = read.asked
-            && read.index < least
+        if let Consistency::AtLeast(min_index) = read.asked
+            && read.index < min_index
         {
-            return violation('X', format!("a read that asked for index {least} was answered at {}", read.index));
+            return violation('X', format!("a read that asked for index {min_index} was answered at {}", read.index));
         }
         by_index.entry(read.index).or_default().push(read);
     }
@@ -63,10 +64,10 @@ fn replay(judge: &mut Judge, reads: &[PlainRead]) -> Result<(), Violation> {
     };
     let mut applied = 0;
     for (index, reads) in by_index {
-        let Some(more) = judge.committed.get(applied as usize..index as usize) else {
+        let Some(newly_committed) = judge.committed.get(applied as usize..index as usize) else {
             return violation('D', format!("a read was answered at index {index}, which is not committed"));
         };
-        let entries: Vec<_> = more.iter().map(|committed| committed.entry.clone()).collect();
+        let entries: Vec<_> = newly_committed.iter().map(|committed| committed.entry.clone()).collect();
         applied = index;
         if model.apply(&entries).is_err() {
             return violation('S', "the model cannot apply what is committed".to_owned());

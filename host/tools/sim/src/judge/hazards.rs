@@ -1,5 +1,5 @@
-//! Checks for states in which nothing is lost yet, but one more election or cut would suffice. No correct group reaches them. The
-//! loss itself needs several faults at exact moments, and would take far more seeds to find.
+//! Checks for states in which nothing is lost yet, but one more election or cut would suffice. No correct group reaches
+//! them. The loss itself needs several faults at exact moments, and would take far more seeds to find.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +20,15 @@ impl Judge {
             return Ok(());
         };
         self.checks += 1;
-        let end = |disk: &LogDisk| (disk.term(disk.last_index()).unwrap_or(0), disk.last_index());
+        // The term and the index of a log's last entry, by which voters compare logs.
+        let log_end = |disk: &LogDisk| (disk.term(disk.last_index()).unwrap_or(0), disk.last_index());
         // The nodes that have the entry refuse a log that ends in its term or an earlier one.
-        for (id, rival) in disks.iter().filter(|(_, disk)| end(disk).0 > *term && !disk.holds(*index, *term)) {
-            if self.newest_members().is_quorum(|voter| disks.get(&voter).is_some_and(|disk| end(disk) <= end(rival))) {
-                let newer = end(rival).0;
+        for (id, rival) in disks.iter().filter(|(_, disk)| log_end(disk).0 > *term && !disk.holds(*index, *term)) {
+            if self
+                .newest_members()
+                .is_quorum(|voter| disks.get(&voter).is_some_and(|disk| log_end(disk) <= log_end(rival)))
+            {
+                let newer = log_end(rival).0;
                 let what = format!(
                     "entry {index} of term {term} is committed, but node {id} lacks it, and can win an election with its \
                      entries of term {newer}"
@@ -35,9 +39,9 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks the configuration that a node uses after a turn in which it has passed `written` to its log. Each of its quorums
-    /// must overlap with each quorum of the configuration that others may use: for a candidate, the newest one that it knows to be
-    /// committed; for a leader, the one that it has just proposed (thesis §4.1).
+    /// Checks the configuration that a node uses after a turn in which it has passed `written` to its log. Each of its
+    /// quorums must overlap with each quorum of the configuration that others may use: for a candidate, the newest one
+    /// that it knows to be committed; for a leader, the one that it has just proposed (thesis §4.1).
     ///
     /// # Errors
     /// Violation of **Q**, if two quorums have no node in common.
@@ -48,21 +52,24 @@ impl Judge {
     ) -> Result<(), Violation> {
         let Some(running) = &process.running else { return Ok(()) };
         let raft = running.node.raft();
-        let at = |index: Index| self.members.iter().rev().find(|members| members.index <= index);
+        let members_at = |index: Index| self.members.iter().rev().find(|members| members.index <= index);
         let is_own_change = |entry: &Entry| entry.kind != EntryKind::Normal && entry.term == raft.term();
+        // The entries beyond the commit index whose changes count too. Only a leader that has just proposed a change,
+        // and a node that campaigns, are checked at all.
         let uncommitted = match raft.role() {
             Role::Leader if written.any(is_own_change) => raft.commit_index() + 1..raft.last_index() + 1,
             Role::Leader | Role::Follower => return Ok(()),
             Role::PreCandidate | Role::Candidate => 0..0,
         };
-        let (Some(used), Some(committed)) = (at(running.node.conf_index()), at(raft.commit_index())) else {
+        let (Some(used), Some(committed)) = (members_at(running.node.conf_index()), members_at(raft.commit_index()))
+        else {
             return Ok(());
         };
         let entries = uncommitted.filter_map(|index| self.entries.get(&(index, raft.term_at(index).ok()?)));
         let changes = entries.filter(|entry| entry.kind != EntryKind::Normal);
         let newest = changes.fold(committed.clone(), |members, entry| members.after(entry).unwrap_or(members));
-        let apart = if used.index == newest.index { None } else { used.quorum_apart_from(&newest) };
-        if let Some(quorum) = apart {
+        let disjoint_quorum = if used.index == newest.index { None } else { used.quorum_apart_from(&newest) };
+        if let Some(quorum) = disjoint_quorum {
             let id = process.id;
             let role = raft.role();
             let voters = |members: &Members| format!("{:?} of entry {}", members.voters, members.index);
@@ -78,8 +85,9 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks that a voter does not refuse the candidate for which it has voted in this term: the first response may have been
-    /// lost (Raft, figure 2). It may refuse once a leader of this term has made its log longer than the request says.
+    /// Checks that a voter does not refuse the candidate for which it has voted in this term: the first response may
+    /// have been lost (Raft, figure 2). It may refuse once a leader of this term has made its log longer than the
+    /// request says.
     pub(super) fn keeps_its_vote(&mut self, message: &Message) -> Result<(), Violation> {
         let voter: NodeId = message.from;
         let candidate: NodeId = message.to;
@@ -106,21 +114,29 @@ impl Judge {
     /// Violation of **S**, if another engine has computed the same write: their results could differ.
     pub fn computed(&mut self, id: NodeId, index: Index, engine: &str) -> Result<(), Violation> {
         self.checks += 1;
-        let (first, known) = self.engines.entry(index).or_insert_with(|| (id, engine.to_owned())).clone();
-        let command = |index| {
+        let (first_node, first_engine) = self.engines.entry(index).or_insert_with(|| (id, engine.to_owned())).clone();
+        if first_engine == engine {
+            return Ok(());
+        }
+        let command_at = |index| {
             let entry = &self.committed_at(index).filter(|committed| committed.entry.kind == EntryKind::Normal)?.entry;
             Command::decode(entry.data.clone()).ok()
         };
-        let Some(write) = (known != engine).then(|| command(index)).flatten() else { return Ok(()) };
+        let Some(write) = command_at(index) else { return Ok(()) };
         // Any engine may answer a retry from its session.
-        let is_same =
+        let is_same_request =
             |earlier: Command| (&earlier.client_id, earlier.request_id) == (&write.client_id, write.request_id);
-        let is_retry = !write.client_id.is_empty() && (1..index).filter_map(command).any(is_same);
-        if is_retry
-            || !matches!(write.body, Some(Body::Call(_) | Body::FireAlarm(_) | Body::Activate(_) | Body::Rollback(_)))
-        {
+        let is_retry = !write.client_id.is_empty() && (1..index).filter_map(command_at).any(is_same_request);
+        let runs_module =
+            matches!(write.body, Some(Body::Call(_) | Body::FireAlarm(_) | Body::Activate(_) | Body::Rollback(_)));
+        if is_retry || !runs_module {
             return Ok(());
         }
-        violation('S', format!("node {first} has computed entry {index} with [{known}], and node {id} with [{engine}]"))
+        violation(
+            'S',
+            format!(
+                "node {first_node} has computed entry {index} with [{first_engine}], and node {id} with [{engine}]"
+            ),
+        )
     }
 }

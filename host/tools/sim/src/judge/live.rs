@@ -1,5 +1,5 @@
-//! The checks of events and alarms. A model works out from the committed entries which events there are, and which alarms fire in
-//! which entries. It shares no code with the machine or the module.
+//! The checks of events and alarms. A model works out from the committed entries which events there are, and which
+//! alarms fire in which entries. It shares no code with the machine or the module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,18 +56,23 @@ pub fn judge(committed: &[Committed], observed: &Observed) -> Result<u64, Violat
 
 /// An alarm that has not fired.
 struct Pending {
+    /// The time for which the alarm was set.
     at_us: u64,
+    /// The time of its next attempt, which is later than `at_us` after a failure.
     due_us: u64,
     failures: u32,
+    /// The steps that run when it fires.
     then: Script,
 }
 
+/// A model of a machine with the module `beacon`, which keeps only what decides events and alarms.
 #[derive(Default)]
 struct Model {
-    /// The position of the next event.
+    /// The position of the next event: the current entry's index, and the event's number within that entry.
     index: Index,
     number: u32,
     time_us: u64,
+    /// The client ids and request ids so far, by which retries are recognized.
     requests: BTreeSet<(String, u64)>,
     /// Who follows which key.
     links: BTreeSet<(String, String)>,
@@ -92,8 +97,12 @@ fn actions(script: &Script) -> impl Iterator<Item = &Action> {
 }
 
 impl Model {
+    /// Applies the command at `index`. `foreign` is the digest of the module that rejects all calls.
     fn apply(&mut self, index: Index, command: Command, foreign: &Digest) {
-        (self.index, self.number, self.time_us) = (index, 0, self.time_us.max(command.time_us));
+        self.index = index;
+        self.number = 0;
+        self.time_us = self.time_us.max(command.time_us);
+        // A retry is answered from its session, and has no effect.
         if !command.client_id.is_empty() && !self.requests.insert((command.client_id, command.request_id)) {
             return;
         }
@@ -103,10 +112,11 @@ impl Model {
                 self.reset_tables();
             }
             Some(Body::Rollback(_)) if self.is_foreign => {
-                (self.is_foreign, self.emptied_at) = (false, Some(index));
+                self.is_foreign = false;
+                self.emptied_at = Some(index);
                 self.reset_tables();
             }
-            // The rollback undoes the failures of alarms.
+            // The foreign module rejects all calls. Its alarms fail too, but the rollback undoes these failures.
             _ if self.is_foreign => {}
             Some(Body::Call(call)) => {
                 let script = Script::decode(call.payload).unwrap_or_default();
@@ -136,12 +146,13 @@ impl Model {
     /// Records that a row is inserted or deleted.
     fn change_row<const N: usize>(&mut self, table: &str, kind: Kind, row: [(&str, Value); N]) {
         let (columns, values) =
-            row.into_iter().map(|(name, it)| (name.to_owned(), SqlValue { value: Some(it) })).unzip();
+            row.into_iter().map(|(name, value)| (name.to_owned(), SqlValue { value: Some(value) })).unzip();
         let (old, new) = if kind == Kind::Insert { (Vec::new(), values) } else { (values, Vec::new()) };
         self.rows.push(RowChange { table: table.to_owned(), kind: kind.into(), columns, old, new });
     }
 
-    /// Adds or removes a link. That change of a selection has a position too.
+    /// Adds or removes a link. That changes which events a listener gets, and such a change takes a position like an
+    /// event.
     fn change_link(&mut self, kind: Kind, Link { key, other }: Link) {
         let link = (key.clone(), other.clone());
         let has_changed = if kind == Kind::Insert { self.links.insert(link) } else { self.links.remove(&link) };
@@ -151,6 +162,7 @@ impl Model {
         }
     }
 
+    /// Fires the earliest alarm, if it is due. An attempt that traps is repeated later, with a pause that doubles.
     fn fire(&mut self) {
         let earliest = self.pending.iter().map(|(name, alarm)| (alarm.due_us, name.clone())).min();
         let Some((_, name)) = earliest.filter(|(due_us, _)| *due_us <= self.time_us) else { return };
@@ -162,7 +174,7 @@ impl Model {
             return;
         }
         self.emit("fired".to_owned(), name.clone().into(), Vec::new());
-        let number = |it: u64| Value::Integer(it.cast_signed());
+        let number = |value: u64| Value::Integer(value.cast_signed());
         let row = [
             ("entry", number(self.index)),
             ("time_us", number(self.time_us)),
@@ -210,6 +222,7 @@ impl Model {
         self.number += 1;
     }
 
+    /// Checks that the module has recorded exactly the model's firings, none of them early, and that no alarm is left.
     fn judge_alarms(&self, firings: &[Firing]) -> Result<(), Violation> {
         if let Some(early) = firings.iter().find(|firing| firing.time_us < firing.at_us) {
             return violation('A', format!("an alarm has fired early: {early:?}"));
@@ -226,26 +239,33 @@ impl Model {
         }
     }
 
-    fn judge_subscriber(&self, seen: &Subscribed) -> Result<(), String> {
+    /// Checks that a subscriber has received exactly the events that it wants, in order, apart from those that have
+    /// rightly left the window. The error describes the first difference.
+    fn judge_subscriber(&self, subscriber: &Subscribed) -> Result<(), String> {
         let may_end_at = |to: &Position| self.has_small_window || self.emptied_at.map(Position::end_of) == Some(*to);
-        if let Some((from, to)) = seen.skipped.iter().find(|(from, to)| to <= from || !may_end_at(to)) {
+        if let Some((from, to)) = subscriber.skipped.iter().find(|(from, to)| to <= from || !may_end_at(to)) {
             return Err(format!("was told that the events from {from} to {to} have left the window"));
         }
-        let is_wanted = |event: &Received, listeners: &[String]| match &seen.wanted {
+        let is_wanted = |event: &Received, listeners: &[String]| match &subscriber.wanted {
             Wanted::Prefix(prefix) => event.topic.starts_with(prefix),
-            Wanted::Method(call) => ListenRequest::decode(&*call.payload).is_ok_and(|it| listeners.contains(&it.key)),
+            Wanted::Method(call) => {
+                ListenRequest::decode(&*call.payload).is_ok_and(|request| listeners.contains(&request.key))
+            }
         };
-        let is_owed = |at: Position| at > seen.begun && !seen.skipped.iter().any(|(from, to)| *from < at && at <= *to);
+        let is_owed = |at: Position| {
+            at > subscriber.begun && !subscriber.skipped.iter().any(|(from, to)| *from < at && at <= *to)
+        };
         let owed =
             self.events.iter().filter(|(event, listeners)| is_wanted(event, listeners) && is_owed(event.position));
-        match first_difference(seen.received.iter(), owed.map(|(event, _)| event)) {
+        match first_difference(subscriber.received.iter(), owed.map(|(event, _)| event)) {
             Some((actual, expected)) => Err(format!("has received {actual:?} where the log has {expected:?}")),
             None => Ok(()),
         }
     }
 }
 
-/// The first elements in which two lists differ. One that has ended has none.
+/// The first pair of elements in which two lists differ, with `None` for a list that has ended; `None` if the lists are
+/// equal.
 fn first_difference<T: PartialEq>(
     mut actual: impl Iterator<Item = T>,
     mut expected: impl Iterator<Item = T>,

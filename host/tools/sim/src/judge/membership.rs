@@ -44,9 +44,11 @@ impl Members {
         majority(&self.voters) && majority(&self.outgoing)
     }
 
-    /// A quorum of this configuration that has no node in common with some quorum of `other`. `None` if all quorums overlap.
+    /// A quorum of this configuration that has no node in common with some quorum of `other`. `None` if all quorums
+    /// overlap.
     pub fn quorum_apart_from(&self, other: &Members) -> Option<BTreeSet<NodeId>> {
         let voters: Vec<NodeId> = self.voters.union(&self.outgoing).copied().collect();
+        // Tries all subsets of the voters: each bit of a number selects one voter.
         let subset = |bits: u32| (0..voters.len()).filter(|at| bits >> at & 1 == 1).map(|at| voters[at]).collect();
         let is_apart =
             |ids: &BTreeSet<NodeId>| self.is_quorum(|id| ids.contains(&id)) && other.is_quorum(|id| !ids.contains(&id));
@@ -57,6 +59,7 @@ impl Members {
     pub fn after(&self, entry: &Entry) -> Option<Self> {
         let change = ConfChangeV2::decode(entry).ok()?;
         let mut next = Members { index: entry.index, ..self.clone() };
+        // The zero change leaves a joint configuration, and no other change is possible in one.
         if change.changes.is_empty() && change.transition == ConfChangeTransition::Auto {
             if !self.is_joint() {
                 return None;

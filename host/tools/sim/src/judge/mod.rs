@@ -27,6 +27,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     error::Error,
     fmt,
+    ops::RangeInclusive,
 };
 
 use telegraft_node::AppliedEntry;
@@ -61,7 +62,7 @@ pub fn violation<T>(checker: char, what: impl Into<String>) -> Result<T, Violati
     Err(Violation { checker, what: what.into() })
 }
 
-/// Converts a fault to a violation, since nothing in the world causes one.
+/// Converts a node's fault that nothing in the simulated world has caused to a violation of **P**.
 pub(crate) fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
     Violation { checker: 'P', what: format!("node {node}: {}", chain(fault)) }
 }
@@ -80,7 +81,9 @@ pub struct Committed {
 /// The identity of an entry, for log matching.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Written {
+    /// Hash of the entry's data and kind.
     data: u64,
+    /// The term of the preceding entry; `Term::MAX` if the node did not know it.
     term_before: Term,
 }
 
@@ -179,25 +182,25 @@ impl Judge {
     /// # Errors
     /// Violation of **L**, if an entry differs from another one with the same index and term.
     pub fn written(&mut self, process: &Process, entries: &[Entry]) -> Result<(), Violation> {
-        let mut before: Option<Term> = None;
+        let mut previous_term: Option<Term> = None;
         for entry in entries {
-            let term_before = match before {
+            let term_before = match previous_term {
                 Some(term) => term,
                 None => {
                     let raft = process.running.as_ref().map(|running| running.node.raft());
                     raft.and_then(|raft| raft.term_at(entry.index - 1).ok()).unwrap_or(Term::MAX)
                 }
             };
-            before = Some(entry.term);
-            let now = Written { data: data_hash(&entry.data) ^ kind(entry), term_before };
-            let at = (entry.index, entry.term);
-            let known = *self.written.entry(at).or_insert(now);
-            self.entries.entry(at).or_insert_with(|| entry.clone());
+            previous_term = Some(entry.term);
+            let fingerprint = Written { data: data_hash(&entry.data) ^ kind(entry), term_before };
+            let position = (entry.index, entry.term);
+            let known = *self.written.entry(position).or_insert(fingerprint);
+            self.entries.entry(position).or_insert_with(|| entry.clone());
             self.checks += 1;
-            let same_before =
-                known.term_before == now.term_before || [known.term_before, now.term_before].contains(&Term::MAX);
-            if known.data != now.data || !same_before {
-                let (index, term) = at;
+            let has_same_predecessor = known.term_before == fingerprint.term_before
+                || [known.term_before, fingerprint.term_before].contains(&Term::MAX);
+            if known.data != fingerprint.data || !has_same_predecessor {
+                let (index, term) = position;
                 return violation(
                     'L',
                     format!("node {} has another entry at index {index} of term {term}", process.id),
@@ -213,7 +216,8 @@ impl Judge {
     /// Violation of **E**, if the node votes twice in a term, or refuses the candidate that has its vote.
     pub fn sent(&mut self, message: &Message) -> Result<(), Violation> {
         self.keeps_its_vote(message)?;
-        let promises = match message.kind {
+        // Votes and acknowledgements are promises in their term. A candidate's request implies its own vote.
+        let voted_for = match message.kind {
             MessageKind::Vote => Some(message.from),
             MessageKind::VoteResponse if !message.reject => Some(message.to),
             MessageKind::AppendResponse if !message.reject => None,
@@ -221,13 +225,13 @@ impl Judge {
         };
         let promised = self.promised.entry(message.from).or_default();
         *promised = message.term.max(*promised);
-        let Some(candidate) = promises else { return Ok(()) };
+        let Some(candidate) = voted_for else { return Ok(()) };
         self.checks += 1;
-        let first = *self.votes.entry((message.from, message.term)).or_insert(candidate);
-        if first != candidate {
+        let first_vote = *self.votes.entry((message.from, message.term)).or_insert(candidate);
+        if first_vote != candidate {
             let node = message.from;
             let term = message.term;
-            return violation('E', format!("node {node} voted for {first} and for {candidate} in term {term}"));
+            return violation('E', format!("node {node} voted for {first_vote} and for {candidate} in term {term}"));
         }
         Ok(())
     }
@@ -245,24 +249,24 @@ impl Judge {
         let Some(running) = &mut process.running else { return Ok(()) };
         let raft = running.node.raft();
         let now = invariants::observe(raft);
-        let seen = running.seen;
-        if now == seen {
+        let before = running.seen;
+        if now == before {
             return Ok(());
         }
         self.checks += 2;
-        invariants::check(raft).or_else(|broken| violation('P', broken.to_string()))?;
-        invariants::check_across(id, &seen, &now).or_else(|broken| violation('M', broken.to_string()))?;
+        invariants::check(raft).or_else(|error| violation('P', error.to_string()))?;
+        invariants::check_across(id, &before, &now).or_else(|error| violation('M', error.to_string()))?;
         if now.role == Role::Leader {
             let leader = *self.leaders.entry(now.term).or_insert(id);
             if leader != id {
                 return violation('E', format!("nodes {leader} and {id} both lead term {}", now.term));
             }
-            if seen.role != Role::Leader || seen.term != now.term {
+            if before.role != Role::Leader || before.term != now.term {
                 self.leads(id, now.term, |index| raft.term_at(index))?;
             }
         }
-        let conf = (running.conf_seen, running.node.conf_index());
-        for index in seen.commit + 1..=now.commit {
+        let conf_indexes = running.conf_seen..=running.node.conf_index();
+        for index in before.commit + 1..=now.commit {
             // The log has no entries before a snapshot that was just accepted.
             let Ok(term) = raft.term_at(index) else { continue };
             match self.committed_at(index) {
@@ -274,11 +278,11 @@ impl Judge {
                     );
                 }
                 Some(_) => self.checks += 1,
-                None => self.commits(id, (index, term), now.term, conf, &holds)?,
+                None => self.commits(id, index, term, now.term, &conf_indexes, &holds)?,
             }
         }
         running.seen = now;
-        running.conf_seen = conf.1;
+        running.conf_seen = *conf_indexes.end();
         Ok(())
     }
 
@@ -287,14 +291,14 @@ impl Judge {
         &mut self,
         id: NodeId,
         term: Term,
-        at: impl Fn(Index) -> Result<Term, StorageError>,
+        term_at: impl Fn(Index) -> Result<Term, StorageError>,
     ) -> Result<(), Violation> {
         let newest = self.committed.iter().rposition(|committed| committed.by < term);
         let Some(newest) = newest else { return Ok(()) };
         self.checks += 1;
         let index = newest as Index + 1;
         let expected = self.committed[newest].entry.term;
-        match at(index) {
+        match term_at(index) {
             Ok(found) if found == expected => Ok(()),
             // The entry was compacted away, so it was committed and applied here.
             Err(StorageError::Compacted) => Ok(()),
@@ -307,13 +311,16 @@ impl Judge {
         }
     }
 
-    /// Checks an entry that this node is the first to know as committed.
+    /// Checks and records the entry (`index`, `term`), which the node `id` is the first to know as committed: it must
+    /// be durable on a quorum. `node_term` is the node's current term. `conf_indexes` reaches from the index of the
+    /// node's configuration before its turn to that after it.
     fn commits(
         &mut self,
         id: NodeId,
-        (index, term): (Index, Term),
-        by: Term,
-        conf: (Index, Index),
+        index: Index,
+        term: Term,
+        node_term: Term,
+        conf_indexes: &RangeInclusive<Index>,
         holds: impl Fn(NodeId, Index, Term) -> bool,
     ) -> Result<(), Violation> {
         if index != self.commit_index() + 1 {
@@ -330,18 +337,20 @@ impl Judge {
         };
         // A configuration change takes effect in the turn that passes its entry to the machine. Other entries of this
         // turn may have been committed before or after it.
-        let (before, after) = conf;
+        let before = *conf_indexes.start();
+        let after = *conf_indexes.end();
         let in_force = self.members.iter().rposition(|members| members.index <= before).unwrap_or(0);
         let possible = self.members[in_force..].iter().take_while(|members| members.index <= after.max(before));
-        let enough = |members: &Members| members.is_quorum(|member| holds(member, index, term));
+        let has_quorum = |members: &Members| members.is_quorum(|member| holds(member, index, term));
         self.checks += 1;
-        if !possible.clone().any(enough) {
-            let who: Vec<NodeId> = self.newest_members().all().into_iter().filter(|m| holds(*m, index, term)).collect();
+        if !possible.clone().any(has_quorum) {
+            let holders: Vec<NodeId> =
+                self.newest_members().all().into_iter().filter(|member| holds(*member, index, term)).collect();
             let voters: Vec<_> = possible.map(|members| (&members.voters, &members.outgoing)).collect();
             return violation(
                 'Q',
                 format!(
-                    "node {id} commits entry {index} of term {term}, durable on {who:?} only; voters (and outgoing): {voters:?}"
+                    "node {id} commits entry {index} of term {term}, durable on {holders:?} only; voters (and outgoing): {voters:?}"
                 ),
             );
         }
@@ -351,11 +360,12 @@ impl Judge {
             self.members.push(next);
         }
         let data = data_hash(&entry.data);
-        self.committed.push(Committed { entry, data, by });
+        self.committed.push(Committed { entry, data, by: node_term });
         Ok(())
     }
 
-    /// Checks the entries that a machine has applied.
+    /// Checks the entries that a machine has applied. The outcomes of those up to `skipped_to` are not compared: the
+    /// machine had these entries before, and has skipped them.
     ///
     /// # Errors
     /// Violation of **S**, if an outcome differs from another replica's; of **C**, if an entry is not the committed
@@ -401,17 +411,17 @@ impl Judge {
     pub fn snapshot(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Violation> {
         self.checks += 2;
         let index = meta.index;
-        let of = self.members.iter().rev().find(|members| members.index <= index);
+        let expected = self.members.iter().rev().find(|members| members.index <= index);
         let set = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
         let conf = &meta.conf_state;
-        let same = |m: &Members| {
+        let is_same = |members: &Members| {
             let own = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next].map(|ids| set(ids));
-            [&m.voters, &m.outgoing, &m.learners, &m.demoted] == own.each_ref()
+            [&members.voters, &members.outgoing, &members.learners, &members.demoted] == own.each_ref()
         };
-        if !of.is_some_and(same) {
+        if !expected.is_some_and(is_same) {
             return violation(
                 'Q',
-                format!("node {id}'s snapshot at {index} carries {conf:?}, but {of:?} is in effect there"),
+                format!("node {id}'s snapshot at {index} carries {conf:?}, but {expected:?} is in effect there"),
             );
         }
         match self.committed_at(index) {
@@ -435,9 +445,7 @@ impl Judge {
         }
         Ok(())
     }
-}
 
-impl Judge {
     /// Compares a replica's effect digest with those of the others.
     ///
     /// # Errors
@@ -455,6 +463,7 @@ impl Judge {
     }
 }
 
+/// A number for an entry's kind, to mix into the hash of its data.
 fn kind(entry: &Entry) -> u64 {
     match entry.kind {
         EntryKind::Normal => 0,

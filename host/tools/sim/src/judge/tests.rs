@@ -30,13 +30,14 @@ fn process(id: NodeId) -> Process {
     process
 }
 
+/// The letter of the checker that has found a violation. Panics if there is none.
 fn checker(result: Result<(), Violation>) -> char {
     result.expect_err("nothing was found").checker
 }
 
 fn commit(judge: &mut Judge, entry: &Entry) -> Result<(), Violation> {
     judge.written(&process(1), std::slice::from_ref(entry)).unwrap();
-    judge.commits(1, (entry.index, entry.term), entry.term, (0, 0), |id, _, _| id < 3)
+    judge.commits(1, entry.index, entry.term, entry.term, &(0..=0), |id, _, _| id < 3)
 }
 
 #[test]
@@ -103,10 +104,12 @@ fn a_commit_without_a_quorum_is_detected() {
     let mut judge = Judge::new(1..=3);
     let first = entry(1, 1, b"a");
     judge.written(&process(1), std::slice::from_ref(&first)).unwrap();
-    assert_eq!(checker(judge.commits(1, (1, 1), 1, (0, 0), |id, _, _| id == 1)), 'Q');
-    judge.commits(1, (1, 1), 1, (0, 0), |id, _, _| id != 1).unwrap();
-    assert_eq!(checker(judge.commits(1, (3, 1), 1, (0, 0), |_, _, _| true)), 'Q', "no node knows entry 2");
-    assert_eq!(checker(judge.commits(1, (2, 1), 1, (0, 0), |_, _, _| true)), 'D', "it was never written");
+    // The first configuration is in effect, before and after the node's turn.
+    let conf_indexes = 0..=0;
+    assert_eq!(checker(judge.commits(1, 1, 1, 1, &conf_indexes, |id, _, _| id == 1)), 'Q');
+    judge.commits(1, 1, 1, 1, &conf_indexes, |id, _, _| id != 1).unwrap();
+    assert_eq!(checker(judge.commits(1, 3, 1, 1, &conf_indexes, |_, _, _| true)), 'Q', "no node knows entry 2");
+    assert_eq!(checker(judge.commits(1, 2, 1, 1, &conf_indexes, |_, _, _| true)), 'D', "it was never written");
 }
 
 #[test]

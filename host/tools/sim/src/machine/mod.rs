@@ -38,8 +38,8 @@ pub trait RunningMachine: Machine {
     /// Fails only if the machine is defective.
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault>;
 
-    /// Takes a snapshot at the applied index that travels inside its message, as data for [`Machine::restore`]. `None` if it
-    /// cannot be taken at this moment.
+    /// Takes a snapshot at the applied index that travels inside its message, as data for [`Machine::restore`]. `None`
+    /// if it cannot be taken at this moment.
     ///
     /// # Errors
     ///
@@ -57,7 +57,7 @@ pub trait RunningMachine: Machine {
         None
     }
 
-    /// Takes what the machine has told its listener since the last call.
+    /// Takes the events that the machine has passed to its listener since the last call.
     fn take_heard(&mut self) -> Vec<EventRange> {
         Vec::new()
     }
@@ -72,7 +72,8 @@ pub trait MachineDisk {
     /// Fails if no machine can start from this content.
     fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault>;
 
-    /// Like [`MachineDisk::open`], but rebuilds damaged data for a log that begins at `first_index`. Also returns whether it did.
+    /// Like [`MachineDisk::open`], but rebuilds damaged data for a log that begins at `first_index`. Also returns
+    /// whether it did.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
-//! The files of a snapshot inside its Raft message, for worlds that do not model their stream (`fetches.rs`). They arrive with
-//! the message or not at all, so that their way takes no draws from the world's seed. The machine's own code writes, checks,
-//! accepts and restores them, as on a host.
+//! The files of a snapshot inside its Raft message, for worlds that do not model their stream (`fetches.rs`). They
+//! arrive with the message or not at all, so that their transfer takes no draws from the world's seed. The machine's
+//! own code writes, checks, accepts and restores them, as on a host.
 //!
 //! A parcel is a [`SnapshotInfo`] preceded by its length, and then the content of each of its files.
 

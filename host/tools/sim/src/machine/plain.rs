@@ -58,6 +58,7 @@ struct Pair {
 /// The stored reply to a session's request.
 #[derive(Clone, Debug)]
 struct Remembered {
+    /// The index of the entry that was answered.
     at: Index,
     client: Arc<str>,
     request: u64,
@@ -144,15 +145,17 @@ impl Machine for PlainMachine {
         if snapshot.meta.index <= state.applied {
             return Ok(());
         }
-        let mut new = State::decode(&snapshot.data)
+        let mut restored = State::decode(&snapshot.data)
             .ok_or_else(|| MachineFault::new("the snapshot's bytes are not a plain machine's state"))?;
-        if new.applied != snapshot.meta.index {
-            let says = snapshot.meta.index;
-            let is = new.applied;
-            return Err(MachineFault::new(format!("the snapshot at index {says} holds a state at index {is}")));
+        if restored.applied != snapshot.meta.index {
+            let declared_index = snapshot.meta.index;
+            let actual_index = restored.applied;
+            return Err(MachineFault::new(format!(
+                "the snapshot at index {declared_index} holds a state at index {actual_index}"
+            )));
         }
-        new.restored_from = Some(snapshot.meta.clone());
-        *state = new;
+        restored.restored_from = Some(snapshot.meta.clone());
+        *state = restored;
         Ok(())
     }
 
@@ -182,27 +185,31 @@ impl RunningMachine for PlainMachine {
 }
 
 impl State {
+    /// Applies a batch of entries as one commit. Entries that are already applied are skipped, with an empty reply.
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
         let commit = Commit { applied: self.applied, digest: self.digest, undo: self.undo.len() };
-        let old = entries.iter().take_while(|entry| entry.index <= commit.applied).count();
-        let new = entries.get(old..).unwrap_or_default();
-        if let Some((entry, due)) = new.iter().zip(commit.applied + 1..).find(|(entry, due)| entry.index != *due) {
+        let skipped_count = entries.iter().take_while(|entry| entry.index <= commit.applied).count();
+        let new_entries = entries.get(skipped_count..).unwrap_or_default();
+        if let Some((entry, expected_index)) =
+            new_entries.iter().zip(commit.applied + 1..).find(|(entry, expected_index)| entry.index != *expected_index)
+        {
             let index = entry.index;
-            return Err(MachineFault::new(format!("entry {index} was handed in where entry {due} is due")));
+            return Err(MachineFault::new(format!("entry {index} was handed in where entry {expected_index} is due")));
         }
-        let mut outcomes = vec![Ok(Bytes::new()); old];
-        outcomes.reserve_exact(new.len());
-        for entry in new {
+        let mut outcomes = vec![Ok(Bytes::new()); skipped_count];
+        outcomes.reserve_exact(new_entries.len());
+        for entry in new_entries {
             outcomes.push(self.apply_entry(entry));
             self.applied = entry.index;
             self.forget();
         }
-        if !new.is_empty() {
+        if !new_entries.is_empty() {
             self.commits.push(commit);
         }
         Ok(outcomes)
     }
 
+    /// Applies one entry. A request that its session has seen before gets the stored reply, and does not run again.
     fn apply_entry(&mut self, entry: &Entry) -> Outcome {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return Ok(Bytes::new());
@@ -223,18 +230,18 @@ impl State {
             let max = CLIENT_ID_BYTES_MAX as u64;
             return Err(Cause::ClientIdTooLong { bytes, max }.into());
         }
-        let call = body_hash(&body);
+        let call_hash = body_hash(&body);
         let key = (Arc::from(client), request);
-        if let Some(first) = self.by_request.get(&key)
-            && let Some(answered) = self.remembered_at(*first)
+        if let Some(first_index) = self.by_request.get(&key)
+            && let Some(stored) = self.remembered_at(*first_index)
         {
-            if answered.call == call {
-                return answered.outcome.clone();
+            if stored.call == call_hash {
+                return stored.outcome.clone();
             }
-            return Err(Cause::RequestReused { client: client.to_owned(), request, first: *first }.into());
+            return Err(Cause::RequestReused { client: client.to_owned(), request, first: *first_index }.into());
         }
         let outcome = self.run(body);
-        let remembered = Remembered::new(entry.index, Arc::clone(&key.0), request, call, outcome.clone());
+        let remembered = Remembered::new(entry.index, Arc::clone(&key.0), request, call_hash, outcome.clone());
         self.digest = self.digest.wrapping_add(remembered.hash);
         self.remembered.push_back(remembered);
         self.by_request.insert(key, entry.index);
@@ -274,7 +281,7 @@ impl State {
             check_value("expected", expected)?;
         }
         check_value("value", &request.value)?;
-        let why = match (self.pairs.get(key), &request.expected) {
+        let mismatch = match (self.pairs.get(key), &request.expected) {
             (None, None) => None,
             (Some(present), Some(expected)) if present.value == *expected => None,
             (None, Some(_)) => Some(format!("there is no key {key:?}")),
@@ -283,7 +290,7 @@ impl State {
                 Some(format!("key {key:?} has another value, at version {version}"))
             }
         };
-        match why {
+        match mismatch {
             Some(message) => Err(Rejection::module(Code::FailedPrecondition, message)),
             None => Ok(self.write(request.key, request.value)),
         }
@@ -403,6 +410,7 @@ fn body_hash(body: &Body) -> Sum {
     }
 }
 
+/// Decodes a request, passes it to `handler`, and encodes the reply.
 fn answer<Request: Message + Default, Reply: Message>(
     payload: &[u8],
     handler: impl FnOnce(Request) -> Result<Reply, Rejection>,

@@ -71,7 +71,8 @@ struct WasmMachine {
 }
 
 impl WasmDisk {
-    /// Creates an empty disk. The machines of every other disk restore no instances, so that replicas of both kinds must agree.
+    /// Creates an empty disk. On every second disk, machines do not restore Wasm instances, but create new ones. So the
+    /// checkers also compare replicas of both kinds.
     ///
     /// # Errors
     ///
@@ -84,7 +85,8 @@ impl WasmDisk {
         Ok(WasmDisk { compiler, folder, options, synced: Synced::default(), lost_power: false })
     }
 
-    /// Reads the log's index, and records the part of it that is lost when a process opens the log again.
+    /// Reads the write-ahead log's index, and remembers how many frames are synced, because the index forgets that when
+    /// a process opens the log again. `None` if there is no index.
     fn look(&mut self) -> Option<LogIndex> {
         let mut index = LogIndex::read(&self.path("machine.db-shm"))?;
         if index.salts == self.synced.salts {
@@ -100,7 +102,8 @@ impl WasmDisk {
 }
 
 thread_local! {
-    /// Whether the machines of this thread's next disk restore instances. It decides no result, so it is not drawn from a seed.
+    /// Whether the machines of this thread's next disk restore instances. It decides no result, so it is not drawn from
+    /// a seed.
     static RESTORES: Cell<bool> = const { Cell::new(true) };
 }
 
@@ -159,10 +162,11 @@ fn disk_fault(error: io::Error) -> MachineFault {
 impl WasmDisk {
     /// Makes a process of a machine that was just opened.
     fn run(&mut self, machine: SqliteMachine, reader: MachineReader) -> Result<Box<dyn RunningMachine>, MachineFault> {
-        let (tell, heard) = mpsc::channel();
-        reader.listen(Some(Box::new(move |range: &EventRange| drop(tell.send(range.clone())))));
+        let (sender, heard) = mpsc::channel();
+        reader.listen(Some(Box::new(move |range: &EventRange| drop(sender.send(range.clone())))));
         let machine = WasmMachine { machine, reader, heard, snapshots: SnapshotFolder::of(self.folder.path()) };
         machine.hold()?;
+        // All frames that have survived the power loss are on the disk, so the next power loss must keep them.
         if std::mem::take(&mut self.lost_power)
             && let Some(index) = self.look()
         {
@@ -285,6 +289,7 @@ impl RunningMachine for WasmMachine {
         payload: &[u8],
         caller: Option<&Caller>,
     ) -> Result<(Index, Outcome), MachineFault> {
+        // Each read runs twice, as a short read on the writer's connection and as an ordinary one. Both must agree.
         let short = self.machine.query_ahead(method, payload, caller)?;
         self.machine.make_visible()?;
         let answer = self.reader.query_as(method, payload, caller)?;

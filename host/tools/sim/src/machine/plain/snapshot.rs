@@ -25,12 +25,12 @@ impl State {
             put_bytes(&mut out, &pair.value);
         }
         out.put_u64_le(self.remembered.len() as u64);
-        for r in &self.remembered {
-            out.put_u64_le(r.at);
-            put_bytes(&mut out, r.client.as_bytes());
-            out.put_u64_le(r.request);
-            out.put_u64_le(r.call);
-            let (code, text) = parts(&r.outcome);
+        for reply in &self.remembered {
+            out.put_u64_le(reply.at);
+            put_bytes(&mut out, reply.client.as_bytes());
+            out.put_u64_le(reply.request);
+            out.put_u64_le(reply.call);
+            let (code, text) = parts(&reply.outcome);
             out.put_u64_le(code);
             put_bytes(&mut out, &text);
         }
