@@ -20,8 +20,8 @@ use crate::{
 /// The result of a call.
 pub(crate) struct Called {
     pub answer: Result<Bytes, Ended>,
-    /// Whether a reused instance came near its fuel limit or had no room to grow. Such an end depends on the instance's
-    /// history.
+    /// Whether a reused instance came near its fuel limit or had no room to grow. That depends on the instance's
+    /// history, so it must not decide the entry's outcome.
     pub worn: bool,
     /// Whether a reused instance died.
     pub died: bool,
@@ -43,20 +43,22 @@ impl From<Ended> for Called {
 }
 
 impl Core {
-    /// Calls the active module. With `kept`, uses the kept instance, and keeps it again afterwards; otherwise a fresh
-    /// one.
-    pub(crate) fn call(&mut self, batch: &mut Batch, ask: &Ask<'_>, kept: bool) -> Called {
-        self.try_call(batch, ask, kept).unwrap_or_else(Called::from)
+    /// Calls the active module. With `reuse`, the call runs in the kept instance if there is one, and its instance is
+    /// kept for the next call. Otherwise it runs in a fresh instance.
+    pub(crate) fn call(&mut self, batch: &mut Batch, ask: &Ask<'_>, reuse: bool) -> Called {
+        self.try_call(batch, ask, reuse).unwrap_or_else(Called::from)
     }
 
-    fn try_call(&mut self, batch: &mut Batch, ask: &Ask<'_>, kept: bool) -> Result<Called, Ended> {
+    fn try_call(&mut self, batch: &mut Batch, ask: &Ask<'_>, reuse: bool) -> Result<Called, Ended> {
         let Some(active) = batch.active().cloned() else {
             return Err(Cause::NoModuleActive.into());
         };
-        let begun = self.costs().begin();
-        let mut reused = if kept { batch.take_instance() } else { None };
+        let started_at = self.costs().begin();
+        let mut reused = if reuse { batch.take_instance() } else { None };
         let was_reused = reused.is_some();
         let mut limits = active.limits;
+        // Every replica must use the machine's replicated limits. The injected defect uses a limit of this host
+        // instead.
         if defects::active(Defect::NondeterministicGuest) {
             limits.sql_steps = self.own_limit(batch.meta());
         }
@@ -66,20 +68,21 @@ impl Core {
                 Some(guest) => guest,
                 None => active.fresh(self.compiler())?,
             };
-            let asked = self.ask(batch.meta(), guest, &limits, ask, restart_reach)?;
-            restart_reach = asked.restart_reach;
-            // A reused instance died of this, so a fresh one decides.
+            let attempt = self.ask(batch.meta(), guest, &limits, ask, restart_reach)?;
+            restart_reach = attempt.restart_reach;
+            // SQLite may need the call to be restarted. A fresh instance is simply restarted in this loop. A reused
+            // instance has died of the interruption, and the caller runs the entry again in a fresh one.
             if restart_reach.is_none() || was_reused {
-                break (asked.guest, asked.answer);
+                break (attempt.guest, attempt.answer);
             }
             self.rewind("_telegraft_entry")?;
         };
-        if let Some(begun) = begun {
-            self.costs().set_time(begun.elapsed());
+        if let Some(started_at) = started_at {
+            self.costs().set_time(started_at.elapsed());
         }
         let worn = was_reused && guest.is_worn();
         let died = was_reused && guest.is_dead();
-        if kept && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
+        if reuse && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
             batch.keep_instance(guest);
         } else {
             self.compiler().give_back(guest);
@@ -87,7 +90,8 @@ impl Core {
         Ok(Called { answer, worn, died })
     }
 
-    /// Calls a fresh instance of this module within the open entry.
+    /// Calls a fresh instance of `module`, which need not be the active one, within the open entry. If SQLite needs the
+    /// call to be restarted, undoes it and calls another fresh instance.
     pub(crate) fn ask_fresh(
         &mut self,
         batch: &Batch,
@@ -99,14 +103,14 @@ impl Core {
         let mut restart_reach = None;
         let answer = loop {
             let guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
-            let asked = self.ask(batch.meta(), guest, limits, ask, restart_reach)?;
-            restart_reach = asked.restart_reach;
+            let attempt = self.ask(batch.meta(), guest, limits, ask, restart_reach)?;
+            restart_reach = attempt.restart_reach;
             if restart_reach.is_none() {
-                break asked.answer;
+                break attempt.answer;
             }
             self.rewind("_telegraft_ask")?;
         };
-        // Some errors abort the whole transaction.
+        // Some errors abort the whole transaction, and then there is no savepoint to release.
         if !self.conn()?.is_autocommit() {
             self.execute("RELEASE _telegraft_ask")?;
         }
@@ -136,28 +140,29 @@ impl Core {
             failpoint.pass(payload)?;
         }
         let mut database = self.lend_database()?;
-        let begun = self.costs().begin();
+        let started_at = self.costs().begin();
         let context = context(meta);
         database.enter_guest(&(*limits).into(), &context.stamp(), restart_reach);
         let (database, answer) = guest.ask(database, context, ask);
         let database = self.end_loan(database)?;
         let answer = answer.and_then(|reply| database.check_references().map(|()| reply));
         let CallEnd { sql_steps, restart_reach } = database.leave_guest();
-        if let Some(begun) = begun {
-            let cost = Cost { fuel: guest.fuel_used(), sql_steps, time: begun.elapsed() };
+        if let Some(started_at) = started_at {
+            let cost = Cost { fuel: guest.fuel_used(), sql_steps, time: started_at.elapsed() };
             self.costs().add(meta.applied, cost);
         }
         Ok(Asked { guest, answer, restart_reach })
     }
 
-    /// A fuel limit of this host instead of the machine's. Only for the simulator's bug that does so.
+    /// A limit of SQL steps that depends on the machine's folder, and so differs between hosts. Only for the
+    /// simulator's defect `NondeterministicGuest`.
     fn own_limit(&self, meta: &Meta) -> u64 {
-        let name = self
+        let folder_hash = self
             .dir()
             .as_os_str()
             .as_encoded_bytes()
             .iter()
             .fold(0_u64, |sum, byte| sum * 31 % 1009 + u64::from(*byte));
-        if (name + meta.applied).is_multiple_of(16) { 1 } else { Limits::DEFAULT.sql_steps }
+        if (folder_hash + meta.applied).is_multiple_of(16) { 1 } else { Limits::DEFAULT.sql_steps }
     }
 }

@@ -1,5 +1,5 @@
-//! What a machine does about entries and reads that end its process: it says which entry a thread is applying, halts where
-//! it is told to, and treats an entry as failed that is marked so. The host records the crashes, and decides.
+//! What a machine does about entries and reads that end its process: it says which entry a thread is applying, halts
+//! where it is told to, and treats an entry as failed that is marked so. The host records the crashes, and decides.
 
 use std::{
     cell::Cell,
@@ -20,8 +20,8 @@ thread_local! {
     static APPLYING: Cell<Index> = const { Cell::new(0) };
 }
 
-/// The entry that this thread is applying, or whose fault it is returning; 0 if there is none. May be called in a signal
-/// handler.
+/// The entry that this thread is applying, or whose fault it is returning; 0 if there is none. May be called in a
+/// signal handler.
 #[must_use]
 pub fn entry_being_applied() -> Index {
     APPLYING.get()
@@ -54,8 +54,8 @@ impl Stop {
     }
 }
 
-/// Marks an entry, so that a machine records it as failed without running it. The mark is not in the Raft log, but it is in
-/// archives, so that they can be replayed without the cluster.
+/// Marks an entry, so that a machine records it as failed without running it. The mark is not in the Raft log, but it
+/// is in archives, so that they can be replayed without the cluster.
 pub fn mark_skipped(entry: &mut Entry) {
     let is_unmarked = || Command::decode(entry.data.clone()).is_ok_and(|command| !command.skipped);
     if entry.kind == EntryKind::Normal && !entry.data.is_empty() && is_unmarked() {
@@ -71,13 +71,14 @@ pub fn mark_skipped(entry: &mut Entry) {
 pub struct Failpoint {
     /// Applies to the writes, reads and alarms whose payload contains this text.
     pub text: String,
-    /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort. With `commit`, the abort comes
-    /// with the next commit.
+    /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort. With `commit`, the
+    /// abort comes with the next commit.
     pub how: String,
 }
 
 impl Failpoint {
-    /// Returns only if the payload lacks the text, or with the fault.
+    /// Triggers the failpoint if `payload` contains its text. Returns `Ok` if it does not, or if the abort is to come
+    /// with the next commit, and an error for the kind `fault`. All other kinds end the process.
     #[allow(clippy::panic, reason = "a test has asked for it")]
     pub(crate) fn pass(&self, payload: &[u8]) -> Result<(), MachineFault> {
         if !payload.windows(self.text.len().max(1)).any(|part| part == self.text.as_bytes()) {
@@ -95,7 +96,7 @@ impl Failpoint {
         }
     }
 
-    /// Returns unless an earlier call has reached the failpoint `commit`.
+    /// Aborts the process if an earlier call has reached a failpoint of the kind `commit`.
     pub(crate) fn pass_commit() {
         if ABORTS_IN_COMMIT.load(Relaxed) {
             std::process::abort();

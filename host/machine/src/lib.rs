@@ -73,8 +73,8 @@
 //!
 //! # Events and alarms
 //!
-//! What a module emits or sets is collected with the entry's other effects, and stored in the same savepoint. A host hears
-//! of events as soon as they are applied ([`MachineReader::listen`]), reads older ones from the database
+//! What a module emits or sets is collected with the entry's other effects, and stored in the same savepoint. A host
+//! hears of events as soon as they are applied ([`MachineReader::listen`]), reads older ones from the database
 //! ([`MachineReader::events`]), and filters both with a [`Subscription`].
 //!
 //! # Live reads
@@ -83,21 +83,21 @@
 //!
 //! # Calls
 //!
-//! A module's calls of HTTP servers and other machines are stored like its alarms. This crate sends nothing, so neither does a
-//! trial. A leader hears of them as soon as they are applied ([`MachineReader::listen_to_calls`]), and a [`Sender`] tells it what
-//! to send and which entries to propose.
+//! A module's calls of HTTP servers and other machines are stored like its alarms. This crate sends nothing, so neither
+//! does a trial. A leader hears of them as soon as they are applied ([`MachineReader::listen_to_calls`]), and a
+//! [`Sender`] tells it what to send and which entries to propose.
 //!
 //! # Files
 //!
-//! A machine has a row for each uploaded file ([`StoredFile`]), and never its bytes. A host may remove those once the row is
-//! [`FileState::Deleted`], which no entry undoes. Reads get their links from the host's [`Linker`].
+//! A machine has a row for each uploaded file ([`StoredFile`]), and never its bytes. A host may remove those once the
+//! row is [`FileState::Deleted`], which no entry undoes. Reads get their links from the host's [`Linker`].
 //!
 //! # Durability and snapshots
 //!
 //! A commit survives a crash of the process at once, and a power loss after
-//! [`make_durable`](telegraft_ports::Machine::make_durable): the log has what is lost before that. A snapshot is a state of
-//! the database, in files ([`SnapshotFolder`]), never in memory. Restoring it replaces another machine's database; a crash
-//! leaves the old state or the new one.
+//! [`make_durable`](telegraft_ports::Machine::make_durable): the log has what is lost before that. A snapshot is a
+//! state of the database, in files ([`SnapshotFolder`]), never in memory. Restoring it replaces another machine's
+//! database; a crash leaves the old state or the new one.
 //!
 //! # Not included
 //!
@@ -140,7 +140,7 @@ pub use self::{
         export::Export,
         live::OutsideWindow,
         live_reads::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveLane, LiveReads, LiveUpdate, LiveWork},
-        reader::{MachineReader, calls_in_folder, check_folder},
+        reader::{LimitsAndUsage, MachineReader, calls_in_folder, check_folder},
         select::{SelectAnswer, SelectError, Selected},
         short::{Read, ReadAnswer},
         subscription::{BadPosition, Position, Rewound, Subscription},
@@ -161,8 +161,8 @@ pub use self::{
     snapshots::{
         arrival::has_arrived_intact,
         backup::{
-            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_images, back_up_marked,
-            found, inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
+            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up_images, back_up_marked, found,
+            inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
         },
         check::CheckedPart,
         cluster_backup::{

@@ -56,13 +56,16 @@ pub(crate) fn load(
     Ok(Loaded { committed, sessions, restored_from, halted })
 }
 
-/// Reads what a machine publishes once it has the database. A defect that is found only then has replaced a sound state.
+/// Reads, as a test, what the machine publishes once it uses this database. A snapshot is loaded before it replaces the
+/// live database, so damage in these tables must show now. If it showed only when they are published, the damaged state
+/// would already have replaced a sound one.
 fn check_published(conn: &Connection) -> Result<(), MachineFault> {
     catalog::digests(conn)?;
     ModuleNeeds::read(conn)?;
     history::alarms(conn).map(drop)
 }
 
+/// Compiles the module that the database names as active, or takes it from the compiler's cache.
 fn restore_active(
     compiler: &Compiler,
     modules: Option<&dyn ModuleStore>,
@@ -92,7 +95,7 @@ pub(crate) fn restored_from(conn: &Connection) -> Result<Option<SnapshotMeta>, M
     let Some((index, term, members)) = row else {
         return Ok(None);
     };
-    let c = internal::ConfState::decode(&*members)
+    let config = internal::ConfState::decode(&*members)
         .map_err(|e| MachineFault::new("the configuration kept with the restored state is damaged").caused_by(e))?;
-    Ok(Some(SnapshotMeta { conf_state: conf_state::from_proto(c), index: index as u64, term: term as u64 }))
+    Ok(Some(SnapshotMeta { conf_state: conf_state::from_proto(config), index: index as u64, term: term as u64 }))
 }

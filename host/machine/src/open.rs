@@ -10,7 +10,7 @@ use telegraft_wasm::Compiler;
 use crate::{
     agree::checkpoints,
     apply::machine::SqliteMachine,
-    core::Core,
+    core::{Core, CoreParts},
     load::load,
     modules::catalog,
     options::MachineOptions,
@@ -60,8 +60,9 @@ pub(crate) fn open_kept_by(
     on_large_stack(|| open_here(compiler, &keeper, options))
 }
 
-/// Like [`open_with`], for a machine whose log begins at `first_index`. If its data is damaged or lost, rebuilds it from a
-/// snapshot. Without a usable one, the machine waits for another host's state. Also returns whether the data was rebuilt.
+/// Like [`open_with`], for a machine whose log begins at `first_index`. If its data is damaged or lost, rebuilds it
+/// from a snapshot. Without a usable one, the machine waits for another host's state. Also returns whether the data was
+/// rebuilt.
 ///
 /// # Errors
 ///
@@ -77,6 +78,7 @@ pub fn open_or_rebuild(
     let mut is_damaged = installed.is_some();
     let (mut machine, reader) = loop {
         match open_with(compiler.clone(), dir, options.clone()) {
+            // The loop ends when the machine opens, or when it is still damaged after a rebuild that found no snapshot.
             Err(fault) if fault.kind == FaultKind::Damaged && (installed.is_some() || !is_damaged) => {
                 let folder = dir.display();
                 let error = chain(&fault);
@@ -117,6 +119,7 @@ pub fn check_database(dir: &Path) -> Result<Index, MachineFault> {
     })
 }
 
+/// Does the work of [`open_kept_by`] on the caller's stack, which must be a large one.
 fn open_here(
     compiler: Compiler,
     keeper: &Arc<Keeper>,
@@ -154,10 +157,11 @@ fn open_here(
         Arc::clone(&published),
         Arc::downgrade(&short_reads),
     );
-    let mut core = Core::new(compiler, options, keeping, database, loaded, published, connections);
+    let mut core = Core::new(CoreParts { compiler, options, keeping, database, loaded, published, connections });
     core.tell(core.committed().meta.applied, None);
     core.remove_old_states()?;
-    // The host may have been killed for an upgrade, and this engine cannot apply the log again.
+    // The host may have been killed for an upgrade, with commits that are not synced yet. This engine could not apply
+    // their entries again after a power loss, so they are made durable now.
     if core.belongs_to_another_engine(core.committed()) {
         core.make_durable()?;
     }

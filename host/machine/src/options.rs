@@ -47,20 +47,21 @@ fn real_engine_name() -> String {
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
 }
 
-/// Whether this is the name of the engine of the release 21d23c1. Its hosts cannot be in a cluster with later ones, so they cannot
-/// pass on their state.
+/// Whether this is the name of the engine of the release 21d23c1. Its hosts cannot be in a cluster with later ones, so
+/// they cannot pass on their state.
 #[must_use]
 pub fn is_first_engine(name: &str) -> bool {
     name.ends_with(", settings 3")
 }
 
-/// Whether this is the name of the engine of the release e3f8f8e4, the first with a bound on the memory of a write's statement.
+/// Whether this is the name of the engine of the release e3f8f8e4, the first with a bound on the memory of a write's
+/// statement.
 pub(crate) fn is_first_bounded_engine(name: &str) -> bool {
     name.ends_with(", settings 18")
 }
 
-/// Whether this is the name of the engine of the release 0.5.0, which estimates the memory of a write's statement and never
-/// measures it.
+/// Whether this is the name of the engine of the release 0.5.0, which estimates the memory of a write's statement and
+/// never measures it.
 pub(crate) fn is_estimating_engine(name: &str) -> bool {
     name.ends_with(", settings 19")
 }
@@ -82,19 +83,20 @@ pub struct MachineOptions {
     /// Returns how many bytes this user can still write on the disk that holds a path: as the system reports it, except
     /// in tests of full disks.
     pub free_bytes: fn(&Path) -> io::Result<u64>,
-    /// The disk space that the machine's large transactions must leave free for the log, in bytes. With 0, only a full disk
-    /// stops them.
+    /// The disk space that the machine's large transactions must leave free for the log, in bytes. With 0, only a full
+    /// disk stops them.
     pub reserve_bytes: u64,
-    /// The free disk space with which the host takes clients' writes, in bytes. A machine that waits for space does not
-    /// continue at the price of the other machines' writes.
+    /// The free disk space that the host needs in order to take clients' writes, in bytes. A machine that waits for
+    /// space does not continue if that would take the disk below this, and so stop the writes of the other machines.
     pub writable_bytes: u64,
     /// Whether the compiler forgets the modules that this machine removes. False for a copy, which may apply old
     /// entries with the compiler of the live machine.
     pub forgets_modules: bool,
     /// Maximum number of idle database connections that are kept open for reads. Each has an open file or two.
     pub idle_readers_max: usize,
-    /// Growth of the database's write-ahead log at which a thread of its own copies it into the database file; on a host,
-    /// [`CHECKPOINT_BYTES`](crate::CHECKPOINT_BYTES). With `None`, the applying thread does that now and then after a commit.
+    /// Growth of the database's write-ahead log at which a thread of its own copies it into the database file; on a
+    /// host, [`CHECKPOINT_BYTES`](crate::CHECKPOINT_BYTES). With `None`, the applying thread does that now and then
+    /// after a commit.
     pub checkpoint_bytes: Option<u64>,
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
@@ -102,8 +104,8 @@ pub struct MachineOptions {
     pub host: Option<Arc<dyn Surroundings>>,
     /// Where the machine halts, because the host has crashed there.
     pub stop: Option<Stop>,
-    /// The entries that this replica applies although they were written for another engine. No other replica may apply them:
-    /// the others continue from its state.
+    /// The entries that this replica applies as a stand-in, although they were written for an engine that no host has
+    /// any more. No other replica may apply them: the others continue from this replica's state.
     pub stands_in: Option<RangeInclusive<Index>>,
     /// Each entry up to this one gets a transaction of its own, so that a crash in a commit can be blamed on its entry.
     pub commits_singly_through: Index,
@@ -118,8 +120,8 @@ impl MachineOptions {
         self.host.as_ref().is_none_or(|host| host.shares_chunks())
     }
 
-    /// The limit of the machine's live database. Small transactions may use most of the reserve: a host whose disk is that full
-    /// takes no clients' writes, and must still apply the entries that free space.
+    /// The limit of the machine's live database. Small transactions may use most of the reserve: a host whose disk is
+    /// that full takes no clients' writes, and must still apply the entries that free space.
     pub(crate) fn space_limit(&self) -> SpaceLimit {
         SpaceLimit {
             left_by_large: self.reserve_bytes,

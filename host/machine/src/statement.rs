@@ -1,4 +1,5 @@
-//! Runs an operator's statement under the rules of a module's writes, for an entry or a dry run. Owns its limit of steps.
+//! Runs an operator's statement under the rules of a module's writes, for an entry or a dry run. Owns its limit of
+//! steps.
 
 use telegraft_ports::{Cause, Ended, MachineFault, Rejection, cut};
 use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value, fault};
@@ -8,8 +9,8 @@ use crate::state::{
     schema::{Meta, context},
 };
 
-/// SQL steps that a statement gets for each logical byte of the machine's data, in addition to the limit `sql_steps`. They
-/// suffice to change every row of a table with a few indexes. Decides results.
+/// SQL steps that a statement gets for each logical byte of the machine's data, in addition to the limit `sql_steps`.
+/// They suffice to change every row of a table with a few indexes. Decides results.
 const STEPS_PER_DATA_BYTE: u64 = 4;
 /// The same for each parameter of each row. Decides results.
 const STEPS_PER_PARAMETER: u64 = 200;
@@ -33,11 +34,12 @@ pub(crate) struct Ran {
 }
 
 impl Statement<'_> {
-    /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be undone.
+    /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be
+    /// undone.
     pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> Result<Ran, MachineFault> {
-        let more = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
-        let more = more.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
-        let sql_steps = limits.sql_steps.saturating_add(more).min(Limits::MAX.sql_steps);
+        let extra_steps = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
+        let extra_steps = extra_steps.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
+        let sql_steps = limits.sql_steps.saturating_add(extra_steps).min(Limits::MAX.sql_steps);
         let limits = SqlLimits { sql_steps, ..SqlLimits::from(*limits) };
         let mut restart_reach = None;
         loop {
@@ -48,6 +50,7 @@ impl Statement<'_> {
             if restart_reach.is_none() {
                 return Ok(Ran { changed, sql_steps: end.sql_steps });
             }
+            // SQLite needs the statement to be restarted, so what it has done is undone first.
             database.effects().forget();
             database.effects().take_tables();
             let undone = database.host().execute_batch("ROLLBACK TO _telegraft_entry");
@@ -56,6 +59,7 @@ impl Statement<'_> {
         }
     }
 
+    /// Runs the statement once for each row of parameters. Returns the number of changed rows.
     fn run_rows(&self, database: &mut Database) -> Result<u64, Ended> {
         let Some(width) = (self.values.len() as u64).checked_div(self.rows) else { return Ok(0) };
         let width = usize::try_from(width).unwrap_or_default();
@@ -63,13 +67,14 @@ impl Statement<'_> {
             SqlEnd::Guest(error) => Cause::BadStatement { why: shortened(&error.into_message()) }.into(),
             SqlEnd::Ended(ended) => ended,
         })?;
-        // A deferred foreign key may be violated until a later row comes.
+        // A deferred foreign key may be violated until a later row comes. If it still is at the end, the row is blamed
+        // since which it has been violated without interruption.
         let mut changed = 0;
         let mut violated_since = None;
         let mut rows = self.values.chunks(width.max(1));
         for row in 0..self.rows {
             changed += database.execute(self.sql, rows.next().unwrap_or_default()).map_err(|end| of_row(row, end))?;
-            violated_since = violated_since.or(Some(row)).filter(|_| database.violates_foreign_keys());
+            violated_since = if database.violates_foreign_keys() { violated_since.or(Some(row)) } else { None };
         }
         match violated_since {
             Some(row) => Err(Cause::RowRefused { row, why: "FOREIGN KEY constraint failed".to_owned() }.into()),

@@ -11,16 +11,17 @@ use telegraft_sqlite::Effects;
 
 use crate::state::schema::EffectDigest;
 
-/// Extends the effect digest `chain` by an entry's outcome and effects. `schema` is called only if the entry ran DDL.
+/// Extends the effect digest `previous` by an entry's index, outcome and effects. `hash_schema` is called only if the
+/// entry ran DDL.
 pub(crate) fn digest<E>(
     effects: &Effects,
-    chain: &EffectDigest,
+    previous: &EffectDigest,
     index: Index,
     outcome: &Outcome,
-    schema: impl FnOnce(&mut blake3::Hasher) -> Result<(), E>,
+    hash_schema: impl FnOnce(&mut blake3::Hasher) -> Result<(), E>,
 ) -> Result<EffectDigest, E> {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(chain);
+    hasher.update(previous);
     hasher.update(&index.to_le_bytes());
     match outcome {
         Ok(reply) => {
@@ -36,7 +37,7 @@ pub(crate) fn digest<E>(
         }
     }
     if effects.hash_rows(&mut hasher) {
-        schema(&mut hasher)?;
+        hash_schema(&mut hasher)?;
     }
     Ok(*hasher.finalize().as_bytes())
 }

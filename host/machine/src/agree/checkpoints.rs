@@ -46,7 +46,8 @@ pub(crate) struct Judgment {
     pub halt: Option<String>,
 }
 
-/// A row of `_telegraft_checkpoints`. Its column `own` has the digest, and then each voter's id in 8 little-endian bytes.
+/// A row of `_telegraft_checkpoints`. Its column `own` has the digest, and then each voter's id in 8 little-endian
+/// bytes.
 struct Noted {
     at: Index,
     /// The number of voters.
@@ -58,6 +59,7 @@ struct Noted {
 }
 
 impl Noted {
+    /// Reads the columns `at`, `voters` and `own`.
     fn read(row: &Row<'_>) -> rusqlite::Result<Noted> {
         let column: Vec<u8> = row.get(2)?;
         let too_short = || rusqlite::Error::InvalidColumnType(2, "own".to_owned(), rusqlite::types::Type::Blob);
@@ -100,12 +102,12 @@ pub(crate) fn note(
 /// Records a replica's report of the checkpoint at index `at`, and judges all reports of it. Has no effect if the
 /// checkpoint is no longer remembered, or the replica has reported already.
 pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDigest) -> Result<Judgment, MachineFault> {
-    let known = sql("a checkpoint", || {
+    let row = sql("a checkpoint", || {
         conn.prepare_cached("SELECT at, voters, own FROM _telegraft_checkpoints WHERE at = ?1")?
             .query_row([at as i64], Noted::read)
             .optional()
     })?;
-    let Some(noted) = known else {
+    let Some(checkpoint) = row else {
         return Ok(Judgment::default());
     };
     let before = reports(conn, at)?;
@@ -121,9 +123,10 @@ pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDiges
     })?;
     let mut after = before.clone();
     after.insert(host, *digest);
-    Ok(judge(&noted, &before, &after))
+    Ok(judge(&checkpoint, &before, &after))
 }
 
+/// The digests that have been reported for the checkpoint at index `at`, by the id of the reporting host.
 fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, MachineFault> {
     sql("the reports", || {
         let mut statement = conn.prepare_cached("SELECT host, digest FROM _telegraft_reports WHERE at = ?1")?;
@@ -132,29 +135,32 @@ fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, 
     })
 }
 
-fn judge(noted: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u64, EffectDigest>) -> Judgment {
-    let at = noted.at;
-    let voters = noted.voters;
-    let own = &noted.own;
-    let votes = noted.votes(after);
-    let differ = |reports: &BTreeMap<u64, EffectDigest>| {
+/// Decides what the reports of a checkpoint mean for this replica. `before` and `after` are all reports, by host,
+/// without and with the newest one; `before` only keeps a disagreement from being announced twice.
+fn judge(checkpoint: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u64, EffectDigest>) -> Judgment {
+    let at = checkpoint.at;
+    let voters = checkpoint.voters;
+    let own = &checkpoint.own;
+    let votes = checkpoint.votes(after);
+    let disagree = |reports: &BTreeMap<u64, EffectDigest>| {
         let first = reports.values().next();
         reports.values().any(|digest| Some(digest) != first)
     };
-    let alarm = (differ(after) && !differ(before)).then(|| {
-        let said: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", short(d))).collect();
-        format!("replicas differ at checkpoint {at}: {}", said.join(", "))
+    let alarm = (disagree(after) && !disagree(before)).then(|| {
+        let reported: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", short(d))).collect();
+        format!("replicas differ at checkpoint {at}: {}", reported.join(", "))
     });
     let count = |digest: &EffectDigest| votes.values().filter(|other| *other == digest).count();
     let majority = votes.values().find(|digest| count(digest) > voters / 2);
     let halt = match majority {
-        Some(right) if right == own => None,
-        Some(right) => Some(format!(
+        Some(majority_digest) if majority_digest == own => None,
+        Some(majority_digest) => Some(format!(
             "this replica's effects up to checkpoint {at} ({}) are not those of the majority ({}); {REBUILD}. If it \
              differs again, the module or this host's hardware is not deterministic",
             short(own),
-            short(right)
+            short(majority_digest)
         )),
+        // All voters have reported, so no later report can form a majority.
         None if votes.len() >= voters => Some(format!(
             "the replicas' effects up to checkpoint {at} differ, and none has a majority, so it is unknown which is \
              right. Find the right one. On every host, stop it and put a file named {IGNORE_FILE} into the machine's folder; on \
@@ -163,10 +169,11 @@ fn judge(noted: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u
         )),
         None => None,
     };
-    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && differ(&votes), halt }
+    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && disagree(&votes), halt }
 }
 
-/// Index of the newest unsettled checkpoint, or 0. A later checkpoint may have settled it.
+/// The index of the newest unsettled checkpoint, or 0 if there is none. Checkpoints before one at which this replica
+/// had the majority's digest do not count, because that later agreement has settled them.
 pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
     let checkpoints: Vec<Noted> = sql("the checkpoints", || {
         let mut statement =
@@ -174,10 +181,10 @@ pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
         let rows = statement.query_map([], Noted::read)?;
         rows.collect()
     })?;
-    for noted in checkpoints {
-        let judgment = judge(&noted, &BTreeMap::new(), &reports(conn, noted.at)?);
+    for checkpoint in checkpoints {
+        let judgment = judge(&checkpoint, &BTreeMap::new(), &reports(conn, checkpoint.at)?);
         if judgment.unsettled {
-            return Ok(noted.at);
+            return Ok(checkpoint.at);
         }
         if judgment.verified {
             break;

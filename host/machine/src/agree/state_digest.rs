@@ -10,11 +10,12 @@
 //!    id, by row id, or by primary key where a table has no row ids;
 //! 4. the sessions that are remembered at this index, by index;
 //! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history;
-//! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the rollouts,
-//!    the marks of imports, the receipts of routes, the fence, the files.
+//! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the
+//!    rollouts, the marks of imports, the receipts of routes, the fence, the files.
 //!
 //! Not included: the applied index itself (entries that change nothing leave the digest unchanged), the newest entropy,
-//! the effect digest, the texts of the history and of handlers' failures, checkpoints and their reports, the offsets of tables.
+//! the effect digest, the texts of the history and of handlers' failures, checkpoints and their reports, the offsets of
+//! tables.
 
 use rusqlite::{Connection, types::ValueRef};
 use sha2::{Digest as _, Sha256};
@@ -57,7 +58,7 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
             "SELECT at, client, request, call, code, body FROM _telegraft_sessions WHERE at > {oldest} ORDER BY at"
         ),
     )?;
-    for own in [
+    for query in [
         "SELECT digest, size, received, touched FROM _telegraft_uploads ORDER BY digest",
         "SELECT digest, start, data FROM _telegraft_chunks ORDER BY digest, start",
         "SELECT digest, name, version, schema, size, uploaded, activated, reuse, engine FROM _telegraft_modules ORDER BY digest",
@@ -67,7 +68,7 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
         "SELECT * FROM _telegraft_activations ORDER BY at",
         "SELECT at, time_us, what, digest, name, version, schema, engine, commands FROM _telegraft_history ORDER BY at",
     ] {
-        rows(conn, &mut hasher, own)?;
+        rows(conn, &mut hasher, query)?;
     }
     optional_tables(conn, &mut hasher)?;
     Ok(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
@@ -141,18 +142,19 @@ fn table_walk(conn: &Connection, table: &str) -> rusqlite::Result<String> {
         rows.collect::<Result<_, _>>()?
     };
     let without_rowid = is_without_rowid(conn, table)?;
-    let all = columns.iter().map(|(name, _)| quote(name)).collect::<Vec<_>>().join(", ");
+    let column_list = columns.iter().map(|(name, _)| quote(name)).collect::<Vec<_>>().join(", ");
     let is_column = |name: &str| columns.iter().any(|(column, _)| column.eq_ignore_ascii_case(name));
     let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(|name| !is_column(name));
     Ok(match rowid {
-        Some(rowid) if !without_rowid => format!("SELECT {rowid}, {all} FROM {quoted} ORDER BY {rowid}"),
+        Some(rowid) if !without_rowid => format!("SELECT {rowid}, {column_list} FROM {quoted} ORDER BY {rowid}"),
         // The table has columns of all three names of the row id: order its rows by their content.
-        None if !without_rowid => format!("SELECT {all} FROM {quoted} ORDER BY {all}"),
+        None if !without_rowid => format!("SELECT {column_list} FROM {quoted} ORDER BY {column_list}"),
+        // A table WITHOUT ROWID: order its rows by the columns of its primary key.
         _ => {
-            columns.retain(|(_, place)| *place > 0);
-            columns.sort_by_key(|(_, place)| *place);
+            columns.retain(|(_, key_position)| *key_position > 0);
+            columns.sort_by_key(|(_, key_position)| *key_position);
             let key = columns.iter().map(|(name, _)| quote(name)).collect::<Vec<_>>().join(", ");
-            format!("SELECT {all} FROM {quoted} ORDER BY {key}")
+            format!("SELECT {column_list} FROM {quoted} ORDER BY {key}")
         }
     })
 }
@@ -187,6 +189,7 @@ fn rows(conn: &Connection, hasher: &mut Sha256, sql: &str) -> rusqlite::Result<(
     Ok(())
 }
 
+/// Hashes a tag, the length of `content`, and `content`.
 fn bytes(hasher: &mut Sha256, tag: u8, content: &[u8]) {
     hasher.update([tag]);
     hasher.update((content.len() as u64).to_le_bytes());

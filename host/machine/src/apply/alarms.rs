@@ -1,7 +1,7 @@
 //! Applies the entries that fire an alarm, and an operator's changes of alarms.
 //!
-//! An entry does not name its alarm: it fires the earliest one that is due at its time, and removes it in the same savepoint.
-//! So an alarm never fires early or twice, however many such entries are proposed, and by whichever leaders.
+//! An entry does not name its alarm: it fires the earliest one that is due at its time, and removes it in the same
+//! savepoint. So an alarm never fires early or twice, however many such entries are proposed, and by whichever leaders.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -37,7 +37,8 @@ impl Core {
         Ok(alarm.name.into())
     }
 
-    /// Postpones or parks the alarm whose entry was rejected and undone.
+    /// Counts a failed attempt of the alarm that the open entry has fired, and retries the alarm later, or parks it
+    /// after too many failures. The entry was rejected and undone, so that alarm is again the earliest one that is due.
     pub(super) fn postpone_alarm(&self, batch: &mut Batch, rejection: &Rejection) -> Result<(), MachineFault> {
         let conn = self.conn()?;
         let index = batch.meta().applied;
@@ -53,6 +54,8 @@ impl Core {
         Ok(())
     }
 
+    /// Applies an operator's entry that cancels an alarm, or makes a parked one due again. An empty name stands for the
+    /// parked alarms, up to [`CHANGED_MAX`]. The reply says how many alarms were changed.
     pub(super) fn change_alarms(&self, batch: &mut Batch, change: &ChangeAlarms) -> Result<Bytes, Ended> {
         let conn = self.conn()?;
         let now_us = batch.meta().time_us;

@@ -1,9 +1,9 @@
 //! Runs [short reads](crate::read::short) between entries, on the writer's connection and in its open transaction.
 //!
-//! **A read has the same result as on a read-only connection.** It gets a small allowance of fuel and SQL steps. A guest cannot
-//! see its limits, so a call that returns within the allowance does the same with the machine's limits. A call that ends in any
-//! other way is *abandoned*: it has no result, and runs again on a read-only connection. That includes every trap, limit and
-//! fault, and every call that logs a line, so that the line appears once.
+//! **A read has the same result as on a read-only connection.** It gets a small allowance of fuel and SQL steps. A
+//! guest cannot see its limits, so a call that returns within the allowance does the same with the machine's limits. A
+//! call that ends in any other way is *abandoned*: it has no result, and runs again on a read-only connection. That
+//! includes every trap, limit and fault, and every call that logs a line, so that the line appears once.
 //!
 //! **No entry can tell that a read has run**, because replicas get different reads.
 //!
@@ -37,13 +37,14 @@ use crate::{
 /// The fuel of a short read: less than a millisecond.
 const FUEL_MAX: u64 = 2_000_000;
 
-/// The SQL steps of a short read. They cannot sort more than a reader's page cache holds, so the writer's larger one changes no
-/// charge.
+/// The SQL steps of a short read. They cannot sort more than a reader's page cache holds, so the writer's larger one
+/// changes no charge.
 const SQL_STEPS_MAX: u64 = 10_000;
 
 impl SqliteMachine {
-    /// Answers a read from the open transaction, if it is short. Returns the index of the newest applied entry and the outcome, as
-    /// a [`MachineReader`](crate::MachineReader) would after a commit; `None` if it is not short, or no transaction is open.
+    /// Answers a read from the open transaction, if it is short. Returns the index of the newest applied entry and the
+    /// outcome, as a [`MachineReader`](crate::MachineReader) would after a commit; `None` if it is not short, or no
+    /// transaction is open.
     ///
     /// # Errors
     ///
@@ -74,23 +75,24 @@ impl SqliteMachine {
             return Ok(None);
         }
         let index = batch.meta().applied;
-        let returned = self.core.ask_short(batch, active, &Ask::Query { method, payload, caller });
+        let result = self.core.ask_short(batch, active, &Ask::Query { method, payload, caller });
         // SQLite lets no transaction write after it has met a damaged page.
-        let is_damaged = matches!(&returned, Err(Ended::Fault(fault)) if fault.kind == FaultKind::Damaged);
+        let is_damaged = matches!(&result, Err(Ended::Fault(fault)) if fault.kind == FaultKind::Damaged);
         if is_damaged || self.core.conn()?.is_autocommit() {
             self.apply_again()?;
             return Ok(None);
         }
-        Ok(returned.ok().map(|outcome| (index, outcome)))
+        Ok(result.ok().map(|outcome| (index, outcome)))
     }
 
-    /// Gives the waiting reads a turn.
+    /// Answers waiting short reads from the open transaction, for as long as their share of the time allows. Returns
+    /// what the remaining reads need: nothing, another turn, or a commit, after which read threads can answer them.
     pub(super) fn answer_short_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut has_declined = false;
-        let mut now = begun;
-        let end = self.short_reads.lock().begin_turn(begun);
-        while now < end {
+        let mut now = started_at;
+        let deadline = self.short_reads.lock().begin_turn(started_at);
+        while now < deadline {
             let Some((read, answer)) = self.short_reads.lock().pop() else { break };
             if self.open.is_none() || !self.short_reads.lock().admits(&read, now) {
                 has_declined = true;
@@ -105,22 +107,25 @@ impl SqliteMachine {
             now = Instant::now();
         }
         let mut reads = self.short_reads.lock();
-        reads.end_turn(begun, now);
+        reads.end_turn(started_at, now);
         if !has_declined {
             return Ok(if reads.is_empty() { ReadsNeed::Nothing } else { ReadsNeed::Turn });
         }
-        // After the commit, readers can answer the others too.
+        // One read needs a commit. After that commit, read threads can answer all the other waiting reads too.
         reads.decline_all();
         Ok(if self.open.is_some() { ReadsNeed::Commit } else { ReadsNeed::Nothing })
     }
 }
 
 impl Core {
-    /// Calls a fresh instance with the allowance of a short read. Returns an error unless the guest has returned.
+    /// Runs a read in a fresh instance, with the small allowance of a short read. If the guest returns, the result is
+    /// its reply or its own rejection. A trap, an exceeded limit or a fault is an `Err`, and the caller abandons the
+    /// read.
     fn ask_short(&mut self, batch: &Batch, active: &ActiveModule, read: &Ask<'_>) -> Result<Outcome, Ended> {
         let mut limits = active.limits;
         let context = context(batch.meta());
-        (limits.fuel, limits.sql_steps) = (limits.fuel.min(FUEL_MAX), limits.sql_steps.min(SQL_STEPS_MAX));
+        limits.fuel = limits.fuel.min(FUEL_MAX);
+        limits.sql_steps = limits.sql_steps.min(SQL_STEPS_MAX);
         let mut guest = self.compiler().fresh(&active.prepared, limits.into(), active.label.clone())?;
         let mut database = self.lend_database()?;
         database.enter_short_read(&limits.into(), &context.stamp());

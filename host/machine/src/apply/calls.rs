@@ -1,7 +1,7 @@
 //! Applies the entries that concern the module's own calls: their results, their routes, and an operator's changes.
 //!
-//! A result counts only if its call is pending, and its entry removes the call. So it is applied once, however many leaders
-//! propose it. If its handler fails, it is kept, and retried like an alarm.
+//! A result counts only if its call is pending, and its entry removes the call. So it is applied once, however many
+//! leaders propose it. If its handler fails, it is kept, and retried like an alarm.
 
 use std::sync::Arc;
 
@@ -27,10 +27,12 @@ use crate::{
 
 /// Maximum number of calls that one entry of an operator changes.
 const CHANGED_MAX: usize = 1_000;
-/// The gRPC code of a canceled call, and its message. Handlers get them, so both are results.
-const CANCELED: (u32, &str) = (1, "an operator has canceled the call");
+/// The gRPC code of a canceled call. Handlers get the code and the message, so changing either changes results.
+const CANCELED_CODE: u32 = 1;
+const CANCELED_MESSAGE: &str = "an operator has canceled the call";
 
 impl Core {
+    /// Creates the tables for calls, unless they exist.
     pub(super) fn create_call_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
         if !batch.now().calls.has_tables {
             batch.calls_mut().create(self.conn()?)?;
@@ -39,6 +41,7 @@ impl Core {
         Ok(())
     }
 
+    /// Creates the tables for the machines at the other ends of streams, unless they exist.
     pub(super) fn create_peer_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
         if !batch.now().calls.has_peer_tables {
             batch.calls_mut().create_peer_tables(self.conn()?)?;
@@ -47,9 +50,13 @@ impl Core {
         Ok(())
     }
 
-    /// Notes which machine has answered a call, if the entry says so.
+    /// Records which machine has answered a call. Does nothing for an HTTP call, or if the entry does not name the
+    /// receiver, as before feature level 11.
     fn note_answer(&mut self, batch: &mut Batch, call: &OutgoingCall, ended: &EndedCall) -> Result<(), MachineFault> {
-        let Some(stream) = stream_of(call).filter(|_| ended.receiver != 0) else { return Ok(()) };
+        let Some(stream) = stream_of(call) else { return Ok(()) };
+        if ended.receiver == 0 {
+            return Ok(());
+        }
         self.create_peer_tables(batch)?;
         Calls::note_answer(self.conn()?, stream, ended.receiver, call.id)
     }
@@ -64,7 +71,11 @@ impl Core {
         Ok(())
     }
 
-    /// The result that an entry with this time gives to a handler, if there is one.
+    /// The result that the entry `body`, at the time `now_us`, passes to the module's handler. `None` if the entry runs
+    /// no handler.
+    ///
+    /// Two entries do: `HandleResult` takes the earliest stored result that is due, and an `EndCalls` that ends exactly
+    /// one call runs that call's handler at once.
     pub(super) fn result_for(
         &self,
         now: &Volatile,
@@ -81,31 +92,34 @@ impl Core {
         }
     }
 
-    /// Removes the call or the kept result of the open entry, before its handler runs. That may use the room which this frees.
+    /// If the open entry runs a handler, removes the pending call or the stored result, and returns what the handler
+    /// gets. The removal comes first, so that the handler may use the room that it frees under the limit of the data.
     pub(super) fn begin_result(&mut self, batch: &mut Batch, body: &Body) -> Result<Option<Unhandled>, MachineFault> {
-        let Some(ended) = self.result_for(batch.now(), body, batch.meta().time_us)? else { return Ok(None) };
+        let Some(result) = self.result_for(batch.now(), body, batch.meta().time_us)? else { return Ok(None) };
         if let Body::EndCalls(EndCalls { calls }) = body {
-            calls.iter().try_for_each(|only| self.note_answer(batch, &ended.call, only))?;
-            self.remove_call(batch, &ended.call)?;
+            calls.iter().try_for_each(|only| self.note_answer(batch, &result.call, only))?;
+            self.remove_call(batch, &result.call)?;
         } else {
-            let grown = batch.calls_mut().remove_result(self.conn()?, ended.call.id)?;
+            let grown = batch.calls_mut().remove_result(self.conn()?, result.call.id)?;
             batch.grow_data(grown);
         }
-        Ok(Some(ended))
+        Ok(Some(result))
     }
 
-    /// Keeps a result if its handler has failed. Returns the entry's outcome, whose reply is the call's number.
+    /// Completes an entry that has run a handler with this `outcome`. If the handler has failed, the result is stored
+    /// for another attempt, or parked. Returns the entry's outcome: the handler's rejection, or the call's number as
+    /// the reply.
     pub(super) fn end_result(
         &self,
         batch: &mut Batch,
-        ended: Unhandled,
+        result: Unhandled,
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
         let index = batch.meta().applied;
-        let call = ended.call.id;
+        let call = result.call.id;
         let Err(rejection) = outcome else { return Ok(Ok(call.to_string().into())) };
-        let attempts = Attempts::failed(ended.failures, batch.meta().time_us, &rejection);
-        let grown = batch.calls_mut().keep_result(self.conn()?, ended, &attempts)?;
+        let attempts = Attempts::failed(result.failures, batch.meta().time_us, &rejection);
+        let grown = batch.calls_mut().keep_result(self.conn()?, result, &attempts)?;
         batch.grow_data(grown);
         if attempts.is_parked() {
             // The reason is the machine's data, which the host's own lines must not have.
@@ -115,22 +129,23 @@ impl Core {
         Ok(Err(rejection))
     }
 
-    /// Ends calls without running a handler. The results of those that have one are due at once.
+    /// Ends calls without running a handler in this entry. If a call has a handler, its result is stored and is due at
+    /// once. Failures are logged in one line.
     pub(super) fn end_calls(&mut self, batch: &mut Batch, end: &EndCalls) -> Result<Bytes, Ended> {
         let mut failures = Vec::new();
-        for one in &end.calls {
-            let Some(ended) = self.ended(batch.now(), one)? else { continue };
-            match &ended.outcome {
+        for ended_call in &end.calls {
+            let Some(result) = self.ended(batch.now(), ended_call)? else { continue };
+            match &result.outcome {
                 call_result::Outcome::Failure(error) => {
-                    failures.push((ended.call.destination(), error.message.clone()))
+                    failures.push((result.call.destination(), error.message.clone()))
                 }
                 call_result::Outcome::Response(response) if response.status >= 300 => {
-                    failures.push((ended.call.destination(), format!("the status is {}", response.status)));
+                    failures.push((result.call.destination(), format!("the status is {}", response.status)));
                 }
                 _ => {}
             }
-            self.note_answer(batch, &ended.call, one)?;
-            self.end_call(batch, ended)?;
+            self.note_answer(batch, &result.call, ended_call)?;
+            self.end_call(batch, result)?;
         }
         if let Some((destination, why)) = failures.first() {
             let index = batch.meta().applied;
@@ -140,14 +155,16 @@ impl Core {
         Ok(Bytes::new())
     }
 
-    /// The call that a leader has ended, with its outcome; `None` if that comes too late.
+    /// Joins a result that a leader has proposed with its pending call. `None` if the result must be ignored: it is
+    /// malformed, the call is no longer pending, or the call failed for lack of a route and has one by now.
     fn ended(&self, now: &Volatile, ended: &EndedCall) -> Result<Option<Unhandled>, MachineFault> {
         let Ok(CallResult { id, outcome: Some(mut outcome), .. }) = CallResult::decode(ended.result.clone()) else {
             return Ok(None);
         };
         let Some(call) = now.calls.head(self.conn()?, id)? else { return Ok(None) };
-        if let (true, Some(stream), call_result::Outcome::Failure(error)) =
-            (ended.lacks_route, stream_of(&call), &mut outcome)
+        if ended.lacks_route
+            && let Some(stream) = stream_of(&call)
+            && let call_result::Outcome::Failure(error) = &mut outcome
         {
             let route = Calls::route(self.conn()?, stream)?;
             if route.receiver != 0 {
@@ -158,16 +175,18 @@ impl Core {
         Ok(Some(Unhandled { call, outcome, failures: 0 }))
     }
 
-    fn end_call(&mut self, batch: &mut Batch, ended: Unhandled) -> Result<(), MachineFault> {
-        self.remove_call(batch, &ended.call)?;
-        if !ended.call.handler.is_empty() {
+    /// Removes a pending call. If the call has a handler, stores its result, which is due at once.
+    fn end_call(&mut self, batch: &mut Batch, result: Unhandled) -> Result<(), MachineFault> {
+        self.remove_call(batch, &result.call)?;
+        if !result.call.handler.is_empty() {
             let attempts = Attempts::none(batch.meta().time_us);
-            let grown = batch.calls_mut().keep_result(self.conn()?, ended, &attempts)?;
+            let grown = batch.calls_mut().keep_result(self.conn()?, result, &attempts)?;
             batch.grow_data(grown);
         }
         Ok(())
     }
 
+    /// Removes a pending call, and tells the leader's sender that it has ended.
     fn remove_call(&mut self, batch: &mut Batch, call: &OutgoingCall) -> Result<(), MachineFault> {
         let grown = batch.calls_mut().remove(self.conn()?, call)?;
         batch.grow_data(grown);
@@ -175,6 +194,7 @@ impl Core {
         Ok(())
     }
 
+    /// Applies a leader's change of a stream's route. An outdated or early change has no effect.
     pub(super) fn set_route(&mut self, batch: &Batch, set: &SetRoute) -> Result<Bytes, Ended> {
         if let Some(route) = batch.now().calls.set_route(self.conn()?, set)? {
             self.announce_call(batch, CallChange::Routed(set.stream, route));
@@ -182,7 +202,8 @@ impl Core {
         Ok(Bytes::new())
     }
 
-    /// Retries or cancels calls. `origin` is that of the command.
+    /// Applies an operator's entry that retries or cancels the selected calls and results. `origin` is that of the
+    /// command. The reply says how many were selected.
     pub(super) fn amend_calls(&mut self, batch: &mut Batch, amend: &AmendCalls, origin: u64) -> Result<Bytes, Ended> {
         let meta = *batch.meta();
         let state = CallState::try_from(amend.state).unwrap_or_default();
@@ -196,6 +217,7 @@ impl Core {
                     batch.calls_mut().enter(origin, &meta);
                     self.cancel_call(batch, id)?;
                 }
+                // The leader sends these again when it hears the announcement below.
                 (CallState::Pending, false) => {}
                 (_, true) => {
                     let grown = batch.calls_mut().remove_result(self.conn()?, id)?;
@@ -210,17 +232,20 @@ impl Core {
         Ok(changed(selected.len() as u64))
     }
 
+    /// Ends a pending call with the failure "canceled". Its handler is told whether the call may have arrived
+    /// nevertheless.
     fn cancel_call(&mut self, batch: &mut Batch, id: u64) -> Result<(), MachineFault> {
         let conn = self.conn()?;
         let calls = &batch.now().calls;
         let Some(call) = calls.head(conn, id)? else { return Ok(()) };
         let route = stream_of(&call).map(|stream| Calls::route(conn, stream)).transpose()?;
         let may_have_arrived = route.is_none_or(|route| calls.may_have_arrived(id, route));
-        let error = CallError { code: CANCELED.0, message: CANCELED.1.to_owned(), may_have_arrived };
+        let error = CallError { code: CANCELED_CODE, message: CANCELED_MESSAGE.to_owned(), may_have_arrived };
         self.end_call(batch, Unhandled { call, outcome: call_result::Outcome::Failure(error), failures: 0 })
     }
 
-    /// Lets the machine send while it has this origin.
+    /// Applies an operator's release of a held machine: its calls may be sent for as long as the machine has this
+    /// `origin`. The reply is the number of pending calls.
     pub(super) fn release(&mut self, batch: &mut Batch, origin: u64) -> Result<Bytes, Ended> {
         self.create_call_tables(batch)?;
         let meta = *batch.meta();

@@ -19,6 +19,7 @@ use crate::{
 };
 
 impl Core {
+    /// Records this replica's effect digest at a checkpoint, and queues its report to be proposed after the commit.
     pub(crate) fn checkpoint(
         &mut self,
         batch: &mut Batch,
@@ -33,6 +34,8 @@ impl Core {
         Ok(Bytes::new())
     }
 
+    /// Applies a replica's report of a checkpoint, and acts on all reports so far: it warns of a first disagreement,
+    /// marks the checkpoint as verified or unsettled, or halts this replica.
     pub(crate) fn take_report(&mut self, batch: &mut Batch, report: &DigestReport) -> Result<Bytes, Ended> {
         let Ok(digest) = EffectDigest::try_from(&*report.digest) else {
             return Err(Cause::ReportDigestLength.into());
@@ -45,7 +48,8 @@ impl Core {
             history::add(conn, batch.meta(), Happened::ReplicasDiffer, record, alarm.as_str())?;
             tracing::error!("{alarm}; see docs/operating/repair/replicas-differ.md");
             batch.raise_alarm();
-            // A lost instance reuse is the likeliest cause, whatever the audit has found.
+            // A module that keeps state in a reused instance is the likeliest cause, even if no audit has caught it. So
+            // reuse ends, unless the module was activated only after that checkpoint.
             let concerned =
                 |active: &Arc<ActiveModule>| active.record.reuse && report.index >= active.record.activated_index;
             if let Some(active) = active.filter(concerned) {

@@ -1,5 +1,5 @@
-//! Applies the calls of other machines: each once, and those of a stream in their order. Owns the decision whether a delivery
-//! is a write, a repetition, or too early.
+//! Applies the calls of other machines: each once, and those of a stream in their order. Owns the decision whether a
+//! delivery is a write, a repetition, or too early.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -15,14 +15,18 @@ use crate::{
 /// Size of a stream's kept outcomes above which its next call waits until the sender has them, in logical bytes.
 const KEPT_BYTES_MAX: u64 = 2 << 20;
 
-/// Whether the outcome of a delivery is kept until its sender has it.
+/// Whether the outcome of a delivery is stored until its sender has it. For a call without a handler, that is done only
+/// from feature level 11 on, where deliveries name their sender.
 fn is_kept(delivery: &Delivery) -> bool {
     delivery.has_handler || delivery.sender != 0
 }
 
 impl Core {
-    /// Continues with the stream's mark if the module is to run, and otherwise breaks with the entry's outcome. `epoch` is that
-    /// of the command.
+    /// Decides whether the module runs for a call from another machine. `epoch` is that of the command.
+    ///
+    /// Returns `Continue` with the stream's mark if the module is to run; the caller passes the mark to
+    /// [`Core::end_delivery`] afterwards. Returns `Break` with the entry's outcome if the call is a repetition, which
+    /// gets its first outcome again, or if it is refused.
     pub(super) fn begin_delivery(
         &mut self,
         batch: &mut Batch,
@@ -31,13 +35,15 @@ impl Core {
     ) -> Result<ControlFlow<Outcome, Mark>, MachineFault> {
         let refuse = |cause: Cause| Ok(Break(Err(cause.into())));
         let mut mark = batch.now().calls.mark(self.conn()?, delivery.stream)?;
+        // The sender has the results below `settled_below`, so their stored outcomes can go.
         let grown = batch.calls_mut().settle(self.conn()?, &mut mark, delivery.settled_below)?;
         if grown != 0 {
             batch.grow_data(grown);
             mark.write(self.conn()?)?;
         }
         if delivery.id <= mark.last_id {
-            // A lower number alone does not show that a call was applied: this machine may have been restored, and passed it over.
+            // This is a repetition. A lower number alone does not show that the call was applied: this machine may have
+            // been restored from a backup, and have skipped it. Only a stored outcome shows that.
             let kept =
                 if is_kept(delivery) { mark.outcome(self.conn()?, delivery.id)? } else { Some(Ok(Bytes::new())) };
             return kept.map_or_else(|| refuse(Cause::OutcomeNotKept), |outcome| Ok(Break(outcome)));
@@ -45,6 +51,8 @@ impl Core {
         if delivery.generation <= mark.closed {
             return refuse(Cause::RouteClosed);
         }
+        // A delivery without a call is a recall, which only asks for the outcome. There is none, so the route's
+        // generation is closed: if the call itself still arrives, it will not be applied.
         let Some(call) = &delivery.call else {
             self.create_call_tables(batch)?;
             Mark { closed: delivery.generation, ..mark }.write(self.conn()?)?;
@@ -53,10 +61,12 @@ impl Core {
         if epoch < batch.now().fence {
             return refuse(Cause::Sealed);
         }
+        // The call must wait if its predecessor has not been applied, or if too many outcomes wait for the sender.
         if delivery.previous > mark.last_id || mark.reply_bytes > KEPT_BYTES_MAX {
             return refuse(Cause::OutOfTurn);
         }
-        // No gRPC method has a name without a slash, but the host's own ones have.
+        // Another machine may call only the module's writes. Every gRPC method has a slash in its name, and the host's
+        // own methods, such as the handler of alarms, have none.
         if !call.method.contains('/') || batch.active().and_then(|active| active.is_query(&call.method)) == Some(true) {
             let outcome = Err(Cause::NotAWrite { method: call.method.clone() }.into());
             return self.end_delivery(batch, delivery, mark, &outcome).map(|()| Break(outcome));
@@ -65,7 +75,7 @@ impl Core {
         Ok(Continue(mark))
     }
 
-    /// Records that a call was applied with this outcome.
+    /// Moves the stream's mark past a call that was applied, and stores the call's outcome for repetitions.
     pub(super) fn end_delivery(
         &mut self,
         batch: &mut Batch,
@@ -76,8 +86,9 @@ impl Core {
         self.create_call_tables(batch)?;
         let mut mark = Mark { last_id: delivery.id, ..mark };
         if is_kept(delivery) {
-            let bare = Ok(Bytes::new());
-            let outcome = if delivery.has_handler || outcome.is_err() { outcome } else { &bare };
+            // Without a handler nobody reads the reply, so only the fact of success is stored.
+            let empty_reply = Ok(Bytes::new());
+            let outcome = if delivery.has_handler || outcome.is_err() { outcome } else { &empty_reply };
             let grown = batch.calls_mut().keep_outcome(self.conn()?, &mut mark, outcome)?;
             batch.grow_data(grown);
         }

@@ -24,6 +24,7 @@ impl Decoded {
         Command::decode(entry.data.clone()).map_or(Decoded::Malformed, |command| Decoded::Command(Box::new(command)))
     }
 
+    /// The body of the command; `None` if the entry has no command, or the command has no body.
     pub(crate) fn body(&self) -> Option<&Body> {
         match self {
             Decoded::Command(command) => command.body.as_ref(),
@@ -63,8 +64,8 @@ fn body_hash(body: &Body) -> CallHash {
         Body::ModuleChunk(chunk) => call_hash(&[b"chunk", &chunk.encode_to_vec()]),
         // Leaves out what the proposing host stamps: a retry may come through a host of another version.
         Body::Activate(activate) => {
-            let asked = Activate { engine: String::new(), limits_grow: false, prunes: false, ..activate.clone() };
-            call_hash(&[b"activate", &asked.encode_to_vec()])
+            let unstamped = Activate { engine: String::new(), limits_grow: false, prunes: false, ..activate.clone() };
+            call_hash(&[b"activate", &unstamped.encode_to_vec()])
         }
         Body::SetLimits(set) => call_hash(&[b"limits", &set.encode_to_vec()]),
         Body::ChangeSettings(change) => call_hash(&[b"settings", &change.encode_to_vec()]),
@@ -72,8 +73,8 @@ fn body_hash(body: &Body) -> CallHash {
         Body::RunSql(entry) => call_hash(&[b"sql", &entry.encode_to_vec()]),
         Body::InheritSettings(entry) => call_hash(&[b"inherit", &entry.encode_to_vec()]),
         Body::Rollback(rollback) => {
-            let asked = Rollback { engine: String::new(), limits_grow: false, compares: false, ..rollback.clone() };
-            call_hash(&[b"rollback", &asked.encode_to_vec()])
+            let unstamped = Rollback { engine: String::new(), limits_grow: false, compares: false, ..rollback.clone() };
+            call_hash(&[b"rollback", &unstamped.encode_to_vec()])
         }
         Body::Remove(remove) => call_hash(&[b"remove", &remove.encode_to_vec()]),
         Body::SetEngine(set) => call_hash(&[b"engine", &set.encode_to_vec()]),

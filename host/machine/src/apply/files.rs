@@ -7,7 +7,6 @@ use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
 use telegraft_proto::internal::{
     ChangeFiles, ChangedFiles, CommitFile, ReserveFile, change_files::Change, changed_files::Outcome, command::Body,
 };
-use telegraft_raft::Index;
 use telegraft_sqlite::{
     Output,
     stored_files::{self, FileState, StoredFile},
@@ -17,12 +16,12 @@ use crate::{
     core::{Core, batch::Batch},
     modules::activations,
     state::{
-        files::{self, FileTotals, ROW_BYTES},
+        files::{self, EntryStamp, FileTotals, ROW_BYTES},
         schema::sql,
     },
 };
 
-/// Maximum number of files that wait to be attached. Like the next ones, it decides results.
+/// Maximum number of files that wait to be attached. This and the following limits decide results.
 const WAITING_MAX: u64 = 10_000;
 /// Maximum number of files of a state that one entry expires or forgets.
 const BATCH_MAX: usize = 1_000;
@@ -35,19 +34,23 @@ const FILE_BYTES_MAX: u64 = 1 << 40;
 const FILES: &str = "the files";
 
 impl Core {
+    /// Applies a host's change of the files: the reservation, commit or abandonment of an upload, the expiry of old
+    /// uploads, or the removal of deleted files' rows. The reply has the outcome, and the bytes that count toward the
+    /// quota.
     pub(super) fn change_files(&mut self, batch: &mut Batch, change: &ChangeFiles) -> Result<Bytes, Ended> {
         let conn = self.conn()?;
         let entry = batch.entry();
         let has_tables = batch.now().files.has_tables;
         let done = |()| Outcome::Done;
         let outcome = match change.change.as_ref().ok_or(Cause::MalformedEntry)? {
-            Change::Reserve(asked) => self.reserve_file(batch, asked)?,
+            Change::Reserve(request) => self.reserve_file(batch, request)?,
+            // The first reservation creates the tables. Without them, the machine has no files to change.
             Change::Commit(_) if !has_tables => Outcome::Gone,
             _ if !has_tables => Outcome::Done,
-            Change::Commit(asked) => commit(conn, asked, entry)?,
+            Change::Commit(request) => commit(conn, request, entry)?,
             Change::Abandon(id) => sql(FILES, || abandon(conn, id, entry)).map(done)?,
             Change::Expire(_) => sql(FILES, || expire(conn, entry)).map(done)?,
-            Change::Forget(asked) => sql(FILES, || forget(conn, &asked.ids)).map(done)?,
+            Change::Forget(request) => sql(FILES, || forget(conn, &request.ids)).map(done)?,
         };
         // A reused instance may remember a file.
         batch.discard_instance();
@@ -55,8 +58,10 @@ impl Core {
         Ok(ChangedFiles { outcome: outcome.into(), used_bytes: batch.now().files.used_bytes() }.encode_to_vec().into())
     }
 
-    fn reserve_file(&mut self, batch: &Batch, asked: &ReserveFile) -> Result<Outcome, Ended> {
-        let ReserveFile { id, name, content_type, uploader, location, size, quota_bytes, lasts_us } = asked.clone();
+    /// Adds the row of a file whose upload is about to begin, and reserves its size under the quota. Repeating the
+    /// entry is harmless.
+    fn reserve_file(&mut self, batch: &Batch, request: &ReserveFile) -> Result<Outcome, Ended> {
+        let ReserveFile { id, name, content_type, uploader, location, size, quota_bytes, lasts_us } = request.clone();
         let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
             && name.len().max(content_type.len()) <= NAME_BYTES_MAX
             && uploader.len().max(location.len()) <= TEXT_BYTES_MAX
@@ -70,11 +75,11 @@ impl Core {
             self.database_mut()?.host_schema_changed();
         }
         let conn = self.conn()?;
-        let (index, time_us) = batch.entry();
-        // What has expired takes no quota, however seldom hosts look for it.
-        sql(FILES, || expire(conn, (index, time_us)))?;
-        if let Some(known) = sql(FILES, || stored_files::get(conn, &id))? {
-            return Ok(if known.state == FileState::Reserved { Outcome::Done } else { Outcome::Gone });
+        let entry = batch.entry();
+        // Expired files are deleted first, so that they take no quota, however seldom hosts propose their expiry.
+        sql(FILES, || expire(conn, entry))?;
+        if let Some(existing) = sql(FILES, || stored_files::get(conn, &id))? {
+            return Ok(if existing.state == FileState::Reserved { Outcome::Done } else { Outcome::Gone });
         }
         let totals = FileTotals::read(conn)?;
         let max = batch.limits().database_bytes;
@@ -87,8 +92,8 @@ impl Core {
         if batch.meta().data_bytes.saturating_add(ROW_BYTES) > max {
             return Err(Cause::LimitReached { limit: Limit::DatabaseBytes, max, actual: None }.into());
         }
-        let new = StoredFile { reserved_index: index, ..StoredFile::default() };
-        let new = new.moved(FileState::Reserved, (index, time_us.saturating_add(lasts_us)));
+        let new = StoredFile { reserved_index: entry.index, ..StoredFile::default() };
+        let new = entry.expiring_after(lasts_us).move_file(new, FileState::Reserved);
         sql(FILES, || {
             stored_files::put(conn, &StoredFile { id, size, name, content_type, uploader, location, ..new })
         })?;
@@ -102,11 +107,12 @@ impl Core {
         }
         let conn = self.conn()?;
         let kept = activations::kept(conn)?;
-        sql(FILES, || stored_files::store(conn, outputs, batch.entry(), &kept))?;
+        let EntryStamp { index, time_us } = batch.entry();
+        sql(FILES, || stored_files::store(conn, outputs, index, time_us, &kept))?;
         self.count_files(batch)
     }
 
-    /// Deletes the files that only the kept states needed which this entry has given up.
+    /// After an entry that may have given up kept states, deletes the files that only those states still needed.
     pub(super) fn release_files(&self, batch: &mut Batch, body: &Body) -> Result<(), MachineFault> {
         if !(batch.now().files.has_tables && matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::Remove(_))) {
             return Ok(());
@@ -122,38 +128,43 @@ impl Core {
     }
 }
 
-fn commit(conn: &Connection, asked: &CommitFile, (index, time_us): (Index, u64)) -> Result<Outcome, Ended> {
-    let CommitFile { id, size, content_type, sha256, lasts_us } = asked.clone();
+/// Marks a reserved file as uploaded. The outcome is `Gone` if the reservation has expired or does not exist, and
+/// `Done` also for a repetition with the same digest.
+fn commit(conn: &Connection, request: &CommitFile, entry: EntryStamp) -> Result<Outcome, Ended> {
+    let CommitFile { id, size, content_type, sha256, lasts_us } = request.clone();
     let Some(file) = sql(FILES, || stored_files::get(conn, &id))? else { return Ok(Outcome::Gone) };
     match file.state {
-        FileState::Reserved if time_us < file.time_us => {}
+        FileState::Reserved if entry.time_us < file.time_us => {}
         FileState::Uploaded | FileState::Attached if file.sha256 == sha256 => return Ok(Outcome::Done),
         _ => return Ok(Outcome::Gone),
     }
     if size > file.size || content_type.len() > NAME_BYTES_MAX || sha256.len() > ID_BYTES_MAX {
         return Err(Cause::MalformedEntry.into());
     }
-    let file = file.moved(FileState::Uploaded, (index, time_us.saturating_add(lasts_us)));
+    let file = entry.expiring_after(lasts_us).move_file(file, FileState::Uploaded);
     sql(FILES, || stored_files::put(conn, &StoredFile { size, content_type, sha256, ..file }))?;
     Ok(Outcome::Done)
 }
 
-fn abandon(conn: &Connection, id: &str, entry: (Index, u64)) -> rusqlite::Result<()> {
+/// Deletes a file whose upload was given up, unless the upload has been committed meanwhile.
+fn abandon(conn: &Connection, id: &str, entry: EntryStamp) -> rusqlite::Result<()> {
     let reserved = stored_files::get(conn, id)?.filter(|file| file.state == FileState::Reserved);
-    reserved.map_or(Ok(()), |file| stored_files::put(conn, &file.moved(FileState::Deleted, entry)))
+    reserved.map_or(Ok(()), |file| stored_files::put(conn, &entry.move_file(file, FileState::Deleted)))
 }
 
-fn expire(conn: &Connection, (index, time_us): (Index, u64)) -> rusqlite::Result<()> {
+/// Deletes the reserved and the uploaded files whose time has run out: up to [`BATCH_MAX`] of each state.
+fn expire(conn: &Connection, entry: EntryStamp) -> rusqlite::Result<()> {
     for state in [FileState::Reserved, FileState::Uploaded] {
         for _ in 0..BATCH_MAX {
-            let first = stored_files::list(conn, state, (0, ""), 1)?.pop();
-            let Some(file) = first.filter(|file| file.time_us <= time_us) else { break };
-            stored_files::put(conn, &file.moved(FileState::Deleted, (index, time_us)))?;
+            let first = stored_files::list(conn, state, 0, "", 1)?.pop();
+            let Some(file) = first.filter(|file| file.time_us <= entry.time_us) else { break };
+            stored_files::put(conn, &entry.move_file(file, FileState::Deleted))?;
         }
     }
     Ok(())
 }
 
+/// Removes the rows of those of these files that are deleted.
 fn forget(conn: &Connection, ids: &[String]) -> rusqlite::Result<()> {
     for id in ids.iter().take(BATCH_MAX) {
         if stored_files::get(conn, id)?.is_some_and(|file| file.state == FileState::Deleted) {

@@ -41,6 +41,8 @@ impl Core {
         let Some(why) = why else {
             return Ok(None);
         };
+        // This host could not run the entry. That does not matter if no host runs it, because its session has the
+        // answer already.
         Ok(match request(command, body) {
             Ok(None) => Some(why),
             Ok(Some(request)) => self.answer_before(now.meta.applied + 1, &request)?.is_none().then_some(why),
@@ -55,7 +57,7 @@ impl Core {
             _ if self.is_idle_step(now, body)? => Ok(self.lacks_engine(now)),
             Body::Activate(activate) => match self.has_another_engine(now, &activate.engine) {
                 Some(halt) => Ok(Some(halt)),
-                // The machine waits for it.
+                // This host has lost the module. The machine does not halt, but waits until the host has fetched it.
                 None if self.lost(&activate.digest)?.is_some() => Ok(None),
                 None => match self.cannot_prepare(&activate.digest)? {
                     Some(why) => Ok(Some(why.into())),
@@ -88,7 +90,8 @@ impl Core {
         }
     }
 
-    /// Why this host does not run the active module; `None` if it does.
+    /// The halt that is needed if the active module belongs to another engine than this host's; `None` if this host may
+    /// run the module, or no module is active.
     fn lacks_engine(&self, now: &Volatile) -> Option<Halt> {
         let why = other_engine(&now.active.as_ref()?.record, &self.options().engine)?;
         (!self.stands_in(now, now.meta.applied + 1)).then(|| Halt {
@@ -98,8 +101,8 @@ impl Core {
         })
     }
 
-    /// Whether this replica applies the entry at `index` in place of an engine that no host has. That ends as soon as the
-    /// machine has this host's engine.
+    /// Whether this replica applies the entry at `index` as a stand-in for an engine that no host has any more (see
+    /// `MachineOptions::stands_in`). Standing in ends as soon as the active module has this host's engine.
     pub(super) fn stands_in(&self, now: &Volatile, index: Index) -> bool {
         self.options().stands_in.as_ref().is_some_and(|entries| entries.contains(&index))
             && (now.active.is_none() || self.belongs_to_another_engine(now))
@@ -107,6 +110,7 @@ impl Core {
 
     /// Why this host cannot apply a rollback that other hosts can; `None` if it can.
     fn cannot_roll_back(&self, now: &Volatile, rollback: &Rollback) -> Result<Option<Halt>, MachineFault> {
+        // A rollback that every host rejects halts none of them. `rejected()` passes on only a fault.
         let (top, below) = match self.rollback_target(now, rollback) {
             Ok(Target { top, below, .. }) => (top, below),
             Err(ended) => return ended.rejected().map(|_| None),
@@ -125,11 +129,12 @@ impl Core {
         }
         match self.keeper().image(top.at).and_then(|image| self.keeper().check_index(top.at, image)) {
             Ok(()) => return Ok(None),
-            // That says nothing about the kept state.
+            // A full disk does not show that the kept state is missing or damaged.
             Err(fault) if fault.kind == FaultKind::NoSpace => return Err(fault),
             Err(_) => {}
         }
-        // Checked last, because it calls the module.
+        // This host lacks the kept state, which does not matter if all hosts reject the module anyway. That is checked
+        // last, because it calls the module.
         let next = now.meta.applied + 1;
         if let Err(ended) = self.ready(next, &rollback.digest, below.reuse, String::new(), now.limits()) {
             return ended.rejected().map(|_| None);
@@ -141,7 +146,8 @@ impl Core {
         Ok(Some(why.into()))
     }
 
-    /// Why this host does not run a module from here on, if the next entry names `engine` for it; `None` if it does.
+    /// The halt that is needed if the next entry names an `engine` other than this host's. `None` if the entry names
+    /// none or this host's, or if this replica stands in.
     fn has_another_engine(&self, now: &Volatile, engine: &str) -> Option<Halt> {
         let own = &*self.options().engine;
         (!engine.is_empty() && engine != own && !self.stands_in(now, now.meta.applied + 1)).then(|| Halt {
@@ -154,7 +160,8 @@ impl Core {
         })
     }
 
-    /// Why this host cannot compile a module whose bytes it has; `None` if it can.
+    /// Why this host in particular cannot compile a module whose bytes it has. `None` if it can, and also if the module
+    /// is unknown or invalid, because then all hosts reject the entry alike.
     fn cannot_prepare(&self, digest: &[u8]) -> Result<Option<String>, MachineFault> {
         let Ok(digest) = Digest::try_from(digest) else {
             return Ok(None);
@@ -173,15 +180,16 @@ impl Core {
         })
     }
 
-    /// Why the disk has no room for the state that this activation, the next entry, keeps; `None` if it has.
+    /// The halt that is needed if the next entry, this activation, must keep the state before it, and the disk has no
+    /// room for that. `None` if there is room, or no state will be kept. The checks go from cheap to expensive.
     fn lacks_room(&self, now: &Volatile, activate: &Activate) -> Result<Option<Halt>, MachineFault> {
         if now.active.is_none() {
             return Ok(None);
         }
         let at = now.meta.applied + 1;
         let conn = self.conn()?;
-        let free = match (self.options().free_bytes)(self.dir()) {
-            Ok(free) => free,
+        let free_bytes = match (self.options().free_bytes)(self.dir()) {
+            Ok(free_bytes) => free_bytes,
             Err(error) => {
                 // The free space is unknown: writing the file will show whether there is room.
                 tracing::warn!(dir = %self.dir().display(), %error, "the free disk space cannot be determined");
@@ -189,7 +197,7 @@ impl Core {
             }
         };
         let pinned = self.keeper().pin()?;
-        if free >= pinned.bytes().saturating_add(SPACE_LEFT_BYTES) {
+        if free_bytes >= pinned.bytes().saturating_add(SPACE_LEFT_BYTES) {
             return Ok(None);
         }
         // An activation that is refused or leaves the schema unchanged keeps no state.
@@ -197,12 +205,12 @@ impl Core {
             Ok(active) => active,
             Err(ended) => return ended.rejected().map(|_| None),
         };
-        let last = catalog::schema_version(conn, &active.record.name)?;
-        if last.is_some_and(|last| last >= active.record.schema) {
+        let data_schema = catalog::schema_version(conn, &active.record.name)?;
+        if data_schema.is_some_and(|data_schema| data_schema >= active.record.schema) {
             return Ok(None);
         }
         let needed = self.keeper().bytes_to_keep(&pinned, self.options(), 0)?.saturating_add(SPACE_LEFT_BYTES);
-        Ok((free < needed).then(|| Halt {
+        Ok((free_bytes < needed).then(|| Halt {
             why: format!(
                 "the next entry, {at}, activates module {}, which changes the schema, and the state before it is kept for \
                  a rollback. That needs {} MiB of free disk space in {}, and there are {}. Nothing was changed: make room, \
@@ -210,7 +218,7 @@ impl Core {
                 active.label,
                 needed.div_ceil(1 << 20),
                 anchor::name_of(self.dir()).display(),
-                free >> 20
+                free_bytes >> 20
             ),
             waits_for: None,
             needed_bytes: needed,
@@ -218,8 +226,9 @@ impl Core {
     }
 }
 
-/// Whether a command has fields that only a newer version knows: its bytes hold more than was decoded. Without them it
-/// could do something else than on other hosts. A command without a time is not from a host, so it is not checked.
+/// Whether a command has fields or enum values that only a newer version knows. Unknown fields show in that `data` is
+/// longer than the decoded command. Without them, this host could do something else than the others. A command without
+/// a time is not from a host, so it is not checked.
 fn has_unknown_parts(command: &Command, data: &[u8]) -> bool {
     let has_unknown_way =
         || matches!(&command.body, Some(Body::Rollback(rollback)) if Way::try_from(rollback.way).is_err());

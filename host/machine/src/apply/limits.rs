@@ -15,32 +15,37 @@ use crate::{
 };
 
 impl Core {
+    /// Applies an operator's change of the limits. A field that is 0 stays unchanged. The reply has all limits.
     pub(crate) fn set_limits(&mut self, batch: &mut Batch, set: &SetLimits) -> Result<Bytes, Ended> {
         let before = batch.limits();
-        let limits = set.limits.as_ref().map_or(before, |asked| Limits::from(asked).or(before));
+        let limits = set.limits.as_ref().map_or(before, |requested| Limits::from(requested).or(before));
         self.replace_limits(batch, before, limits, None)?;
         Ok(internal::Limits::from(limits).encode_to_vec().into())
     }
 
-    /// Takes those limits of templates that were set by the version `first` or a later one. An entry has one line in the
-    /// history, so that also names the `settings` which it has changed.
+    /// Takes over those limits of templates that were set by the directory's version `first_version` or a later one.
+    /// The machine has taken the older ones before, and an operator may have changed them since.
+    ///
+    /// An entry has only one line in the history, so the line also names the `changed_settings` of the same entry.
     pub(super) fn inherit_limits(
         &mut self,
         batch: &mut Batch,
         given: &InheritedLimits,
-        first: u64,
-        settings: &str,
+        first_version: u64,
+        changed_settings: &str,
     ) -> Result<(), Ended> {
         let [values, set_at, defaults] = [given.values, given.set_at, given.defaults].map(Option::unwrap_or_default);
-        let new = values.zip(set_at, |value, version| if version >= first { value } else { 0 });
-        if new == internal::Limits::default() {
+        let new_limits = values.zip(set_at, |value, version| if version >= first_version { value } else { 0 });
+        if new_limits == internal::Limits::default() {
             return Ok(());
         }
         let before = batch.now().limits.unwrap_or_else(|| Limits::from(&defaults).effective());
-        let remark = if settings.is_empty() { String::new() } else { format!(", with the settings {settings}") };
-        self.replace_limits(batch, before, Limits::from(&new).or(before), Some(format!("by a template{remark}")))
+        let remark =
+            if changed_settings.is_empty() { String::new() } else { format!(", with the settings {changed_settings}") };
+        self.replace_limits(batch, before, Limits::from(&new_limits).or(before), Some(format!("by a template{remark}")))
     }
 
+    /// Stores the limits, and lists the changed ones in the history, followed by `remark`.
     fn replace_limits(
         &mut self,
         batch: &mut Batch,

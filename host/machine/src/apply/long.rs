@@ -1,5 +1,6 @@
-//! Decides which entries may take long, because their work grows with the machine's data. A batch with a time limit ends
-//! before such an entry, so that the host can give it a thread that no other machine needs. That decides no result.
+//! Decides which entries may take long, because their work grows with the machine's data. A batch with a time limit
+//! ends before such an entry, so that the host can give it a thread that no other machine needs. That decides no
+//! result.
 
 use std::fs;
 
@@ -16,10 +17,10 @@ use crate::{core::batch::Batch, state::limits::MIGRATION_UNIT_BYTES};
 const LARGE_FILE_BYTES: u64 = 16 << 20;
 
 impl SqliteMachine {
-    /// Ends the batch before the next entry, at `index`, if that is long and no batch has ended there yet. Returns whether it
-    /// has.
+    /// Ends a time-limited batch before the next entry, at `index`, if that entry may take long. Returns whether it has
+    /// ended the batch. That happens only once for an entry, so the next batch applies it.
     pub(super) fn stops_before(&mut self, run: &mut Run, slice: &Slice, index: Index, body: &Body) -> bool {
-        // The batches of an import are short.
+        // SQL with a mark is a batch of an import, and those are short.
         let stops = matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::RunSql(RunSql { mark: None, .. }))
             && slice.is_limited()
             && self.long < index
@@ -31,6 +32,7 @@ impl SqliteMachine {
         stops
     }
 
+    /// Whether the machine is so large that a migration or a copy of it takes long.
     fn is_large(&self, run: &Run) -> bool {
         run.batch.as_ref().map_or(self.core.committed(), Batch::now).meta.data_bytes >= MIGRATION_UNIT_BYTES
             || fs::metadata(self.core.connections().path()).is_ok_and(|file| file.len() >= LARGE_FILE_BYTES)

@@ -76,13 +76,13 @@ impl SqliteMachine {
         self.core.database_mut().map(Database::end_trace)
     }
 
-    /// The earlier entry whose place in a session the next one has, if that is still remembered.
+    /// The earlier entry that has the same client and request number as `next`, if the session still remembers it.
     pub(crate) fn repeated_by(&self, next: &Entry) -> Option<Index> {
         let Decoded::Command(command) = Decoded::of(next) else { return None };
         self.core.first_of(next.index, &request(&command, command.body.as_ref()?).ok()??)
     }
 
-    /// The alarm that the next entry fires, after a commit.
+    /// The alarm that the entry `next` would fire. Looks at the last commit, so no transaction may be open.
     pub(crate) fn alarm_of(&self, next: &Entry) -> Result<Option<Alarm>, MachineFault> {
         let now = self.core.committed();
         match Decoded::of(next) {
@@ -93,9 +93,11 @@ impl SqliteMachine {
         }
     }
 
-    /// The result that the next entry gives to a handler, after a commit.
+    /// The result that the entry `next` would pass to a handler. Looks at the last commit, so no transaction may be
+    /// open.
     pub(crate) fn result_of(&self, next: &Entry) -> Result<Option<CallResult>, MachineFault> {
-        let (Decoded::Command(command), now) = (Decoded::of(next), self.core.committed()) else { return Ok(None) };
+        let Decoded::Command(command) = Decoded::of(next) else { return Ok(None) };
+        let now = self.core.committed();
         let Some(body) = &command.body else { return Ok(None) };
         Ok(self.core.result_for(now, body, command.time_us.max(now.meta.time_us))?.map(|ended| ended.result()))
     }
@@ -112,8 +114,8 @@ impl SqliteMachine {
         self.core.set_back(to);
     }
 
-    /// Halts a machine that has lost its data, until it gets another host's state: its log no longer has the entries after
-    /// [`applied_index`](telegraft_ports::Machine::applied_index).
+    /// Halts a machine that has lost its data, until it gets another host's state: its log no longer has the entries
+    /// after [`applied_index`](telegraft_ports::Machine::applied_index).
     pub fn await_data(&mut self) {
         let waits_for = WaitsFor::Data;
         self.core.halt(Halt { why: waits_for.to_string(), waits_for: Some(waits_for), needed_bytes: 0 });

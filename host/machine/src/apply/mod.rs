@@ -31,10 +31,10 @@ mod rows;
 mod run;
 mod settings;
 
-use std::{ops::ControlFlow, time::Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use telegraft_ports::{Digest, FaultKind, Machine, MachineFault, Outcome, ReadsNeed, WaitsFor};
+use telegraft_ports::{Digest, FaultKind, Machine, MachineFault, Outcome, ReadsNeed, Rejection, WaitsFor};
 use telegraft_proto::internal::command::Body;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_sqlite::on_large_stack;
@@ -50,6 +50,28 @@ use crate::{
     crashes::{Failpoint, Stop, entry_being_applied, set_entry_being_applied},
     modules::catalog,
 };
+
+/// How the application of entries in one transaction ends.
+enum TransactionEnd {
+    /// No entry is left, and the transaction stays open for the next batch.
+    LeaveOpen,
+    /// The transaction is committed. Further entries begin a new one.
+    Commit,
+    /// The transaction is committed, and the machine halts before the next entry.
+    Halt(Halt),
+    /// The transaction is committed, and the next entry, at this index, waits until the host has this module.
+    MissingModule(Index, Digest),
+}
+
+/// Why an entry has cost the open transaction, so that the entries before it must be applied again.
+enum AbortCause {
+    /// The entry failed with this rejection, and SQLite rolled back the whole transaction.
+    Rejection(Rejection),
+    /// The same happened in a reused instance, whose result does not count.
+    ReusedInstance,
+    /// The entry needs more memory than this host has.
+    Oversized,
+}
 
 impl Machine for SqliteMachine {
     fn applied_index(&self) -> Index {
@@ -67,8 +89,8 @@ impl Machine for SqliteMachine {
     }
 
     fn apply_until(&mut self, entries: &[Entry], end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
-        let begun = Instant::now();
-        self.apply_batch(entries, Some(end)).inspect(|_| self.short_reads.lock().applied(begun, Instant::now()))
+        let started_at = Instant::now();
+        self.apply_batch(entries, Some(end)).inspect(|_| self.short_reads.lock().applied(started_at, Instant::now()))
     }
 
     fn is_next_long(&self) -> bool {
@@ -158,32 +180,42 @@ impl Machine for SqliteMachine {
 }
 
 impl SqliteMachine {
-    fn apply_batch(&mut self, entries: &[Entry], end: Option<Instant>) -> Result<(Vec<Outcome>, bool), MachineFault> {
+    /// Applies entries, and may leave the transaction open. Returns their outcomes, and whether the batch has ended
+    /// early, because its `deadline` has passed or the next entry may take long. After a fault, the machine refuses all
+    /// work.
+    fn apply_batch(
+        &mut self,
+        entries: &[Entry],
+        deadline: Option<Instant>,
+    ) -> Result<(Vec<Outcome>, bool), MachineFault> {
         self.core.sound()?;
         let _counting = self.core.keeper().file().room().count_temporary_files();
-        on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, end)))
+        on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, deadline)))
             .inspect_err(|fault| self.core.poison(fault))
     }
 
+    /// Does the work of [`Self::apply_batch`], once the database is open.
     fn apply_while_open(
         &mut self,
         entries: &[Entry],
-        end: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<(Vec<Outcome>, bool), MachineFault> {
         let applied = self.applied_index();
-        let new = entries.iter().position(|e| e.index > applied).unwrap_or(entries.len());
-        let (old, new) = entries.split_at(new);
+        let first_new = entries.iter().position(|e| e.index > applied).unwrap_or(entries.len());
+        let (old, new) = entries.split_at(first_new);
+        // An open transaction comes with the entries that it has applied, which earlier batches have answered.
         let mut run = self.open.take().unwrap_or_default();
-        let answered = run.outcomes.len();
+        let answered_count = run.outcomes.len();
         run.entries.extend_from_slice(new);
-        let all = run.entries.len();
-        self.apply_rest(&mut run, Slice::new(end, answered))?;
+        let entry_count = run.entries.len();
+        self.apply_rest(&mut run, Slice::new(deadline, answered_count))?;
+        // Entries that were applied before this batch are not run again, and get an empty reply.
         let outcomes =
-            old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
+            old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered_count)?.iter().cloned()).collect();
         self.core.tell(applied, run.batch.as_ref());
-        let has_stopped = run.entries.len() < all;
+        let has_ended_early = run.entries.len() < entry_count;
         self.open = run.left_open();
-        Ok((outcomes, has_stopped))
+        Ok((outcomes, has_ended_early))
     }
 
     /// Applies the entries that have no outcome yet, until the machine halts or lacks a module.
@@ -200,8 +232,8 @@ impl SqliteMachine {
         let mut run = self.open.take().unwrap_or_default();
         let Some(mut batch) = run.batch.take() else { return Ok(()) };
         let through = batch.meta().applied;
-        let (again, first) = run.since_begin();
-        if self.replay(&mut batch, again, first, through)? {
+        let (entries, first_outcomes) = run.since_begin();
+        if self.replay(&mut batch, entries, first_outcomes, through)? {
             run.batch = Some(batch);
         } else {
             run.begin_again(batch);
@@ -211,107 +243,153 @@ impl SqliteMachine {
         Ok(())
     }
 
-    /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must
-    /// begin a transaction, one that aborted it, a halt, a module that is missing, the size of the transaction, or the end of a
-    /// WAL checkpoint.
-    /// Returns the entry that needs a missing module, and that module.
+    /// Applies entries in one transaction, until there is a reason to end it, or no entry is left. If the next entry
+    /// needs a module that this host lacks, returns that entry's index and the module.
     fn apply_transaction(&mut self, run: &mut Run, slice: &mut Slice) -> Result<Option<(Index, Digest)>, MachineFault> {
-        let mut halting = None;
-        let mut missing = None;
-        let ends = loop {
+        let end = loop {
             let Some(entry) = run.next_entry(slice) else {
-                // The end of reuse is proposed at the commit.
-                let is_large = run.batch.is_some() && !self.core.database_mut()?.fits_budget();
-                break run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit() || is_large;
+                break self.end_after_last_entry(run)?;
             };
             let decoded = Decoded::of(&entry);
-            if decoded.body().is_some_and(|body| self.stops_before(run, slice, entry.index, body)) {
-                break true;
+            if let Some(end) = self.end_before_entry(run, slice, &entry, &decoded)? {
+                break end;
             }
-            let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
-            check_next(entry.index, now.meta.applied + 1)?;
-            set_entry_being_applied(entry.index);
-            if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
-                break true;
-            }
-            if let Decoded::Command(command) = &decoded {
-                halting = self.core.halts_at(now, command, &entry.data)?;
-                let body = command.body.as_ref().filter(|_| halting.is_none());
-                missing = Some(entry.index).zip(body.map_or(Ok(None), |body| self.core.missing_for(body))?);
-                if halting.is_some() || missing.is_some() {
-                    break true;
-                }
-            }
-            let replaces = decoded.body().is_some_and(replaces_the_data);
-            let mut batch = match run.batch.take() {
-                Some(batch) => batch,
-                None => {
-                    self.core.bind_foreign_keys(!replaces)?;
-                    self.core.begin()?
-                }
-            };
-            let lost = match self.apply_entry(&mut batch, &entry, &decoded, None) {
-                Ok(Applied::Done(outcome)) => {
-                    // Commit where reused instances were not trusted with an entry. Commit also after a change of the
-                    // schema: in such a transaction SQLite reads the whole schema again after each undone entry.
-                    let settled = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces;
-                    run.record(batch, &entry, decoded.body(), outcome);
-                    if settled || self.commits_singly(entry.index) || self.core.database()?.has_changed_schema() {
-                        break true;
-                    }
-                    continue;
-                }
-                Err(fault) if fault.kind == FaultKind::Oversized => None,
-                lost => Some(lost?),
-            };
-            if let ControlFlow::Break(halt) = self.recover(run, batch, (&entry, &decoded), lost)? {
-                halting = halt;
-                break true;
+            if let Some(end) = self.apply_next_entry(run, &entry, &decoded)? {
+                break end;
             }
         };
-        self.end_entries(run, ends, halting).map(|()| missing)
-    }
-
-    /// Applies the transaction's entries again after one has lost it, or was too large for this host (`None`). Breaks if the
-    /// transaction is to be committed, with the halt that follows.
-    fn recover(
-        &mut self,
-        run: &mut Run,
-        mut batch: Batch,
-        (entry, decoded): (&Entry, &Decoded),
-        lost: Option<Applied>,
-    ) -> Result<ControlFlow<Option<Halt>>, MachineFault> {
-        let (again, first) = run.since_begin();
-        if !self.replay(&mut batch, again, first, entry.index)? {
-            run.begin_again(batch);
-            return Ok(ControlFlow::Continue(()));
-        }
-        if let Some(Applied::Lost(rejection)) = lost {
-            // The entry's instance is lost, as on a replica whose transaction began with this entry.
-            batch.discard_instance();
-            self.apply_entry(&mut batch, entry, decoded, Some(&rejection))?;
-            run.record(batch, entry, decoded.body(), Err(rejection));
-            return Ok(ControlFlow::Break(None));
-        }
-        run.batch = Some(batch);
-        Ok(match lost {
-            Some(_) => ControlFlow::Continue(()),
-            None => ControlFlow::Break(Some(Stop::oversized(entry.index, "NAME").why.into())),
-        })
-    }
-
-    /// Commits if the transaction `ends`. A crash from here on is not that of an entry, unless that has the commit to itself.
-    fn end_entries(&mut self, run: &mut Run, ends: bool, halting: Option<Halt>) -> Result<(), MachineFault> {
+        // A crash during the commit is blamed on an entry only if that entry is alone in its transaction.
         if !self.commits_singly(entry_being_applied()) {
             set_entry_being_applied(0);
         }
-        if ends {
-            self.end_transaction(run, halting)?;
+        let mut missing_module = None;
+        match end {
+            TransactionEnd::LeaveOpen => {}
+            TransactionEnd::Commit => self.end_transaction(run, None)?,
+            TransactionEnd::Halt(halt) => self.end_transaction(run, Some(halt))?,
+            TransactionEnd::MissingModule(index, digest) => {
+                self.end_transaction(run, None)?;
+                missing_module = Some((index, digest));
+            }
         }
         set_entry_being_applied(0);
-        Ok(())
+        Ok(missing_module)
     }
 
+    /// Decides whether the transaction is committed or left open when the batch has no further entry.
+    fn end_after_last_entry(&mut self, run: &Run) -> Result<TransactionEnd, MachineFault> {
+        let exceeds_memory_budget = run.batch.is_some() && !self.core.database_mut()?.fits_budget();
+        // The entry that ends the reuse of instances is proposed only at a commit, so that commit must not wait.
+        let must_commit =
+            run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit() || exceeds_memory_budget;
+        Ok(if must_commit { TransactionEnd::Commit } else { TransactionEnd::LeaveOpen })
+    }
+
+    /// Decides whether the transaction must end before `entry`, which is the next one. `None` if the entry can be
+    /// applied now. Also records the entry as the one that is being applied, for the report of a crash.
+    fn end_before_entry(
+        &mut self,
+        run: &mut Run,
+        slice: &Slice,
+        entry: &Entry,
+        decoded: &Decoded,
+    ) -> Result<Option<TransactionEnd>, MachineFault> {
+        if decoded.body().is_some_and(|body| self.stops_before(run, slice, entry.index, body)) {
+            return Ok(Some(TransactionEnd::Commit));
+        }
+        let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
+        check_next(entry.index, now.meta.applied + 1)?;
+        set_entry_being_applied(entry.index);
+        if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
+            return Ok(Some(TransactionEnd::Commit));
+        }
+        let Decoded::Command(command) = decoded else { return Ok(None) };
+        if let Some(halt) = self.core.halts_at(now, command, &entry.data)? {
+            return Ok(Some(TransactionEnd::Halt(halt)));
+        }
+        if let Some(body) = &command.body
+            && let Some(digest) = self.core.missing_for(body)?
+        {
+            return Ok(Some(TransactionEnd::MissingModule(entry.index, digest)));
+        }
+        Ok(None)
+    }
+
+    /// Applies `entry`, and begins a transaction for it if none is open. Returns how the transaction must end now;
+    /// `None` if it can go on with the run's next entry.
+    fn apply_next_entry(
+        &mut self,
+        run: &mut Run,
+        entry: &Entry,
+        decoded: &Decoded,
+    ) -> Result<Option<TransactionEnd>, MachineFault> {
+        let replaces_data = decoded.body().is_some_and(replaces_the_data);
+        let mut batch = match run.batch.take() {
+            Some(batch) => batch,
+            None => {
+                self.core.bind_foreign_keys(!replaces_data)?;
+                self.core.begin()?
+            }
+        };
+        let abort_cause = match self.apply_entry(&mut batch, entry, decoded, None) {
+            Ok(Applied::Done(outcome)) => {
+                // Commit where reused instances were not trusted with an entry, before a halt, and where foreign keys
+                // must be turned on again.
+                let ends_transaction = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces_data;
+                run.record(batch, entry, decoded.body(), outcome);
+                // Commit also after a change of the schema: in such a transaction, SQLite reads the whole schema again
+                // after each undone entry.
+                let must_commit =
+                    ends_transaction || self.commits_singly(entry.index) || self.core.database()?.has_changed_schema();
+                return Ok(must_commit.then_some(TransactionEnd::Commit));
+            }
+            Ok(Applied::Lost(rejection)) => AbortCause::Rejection(rejection),
+            Ok(Applied::LostByReuse) => AbortCause::ReusedInstance,
+            Err(fault) if fault.kind == FaultKind::Oversized => AbortCause::Oversized,
+            Err(fault) => return Err(fault),
+        };
+        self.recover_from_abort(run, batch, entry, decoded, abort_cause)
+    }
+
+    /// After `entry` has cost the transaction, applies the entries before it again in a new one, and then deals with
+    /// `entry`. Returns how the new transaction must end now; `None` if it can go on with the run's next entry.
+    fn recover_from_abort(
+        &mut self,
+        run: &mut Run,
+        mut batch: Batch,
+        entry: &Entry,
+        decoded: &Decoded,
+        cause: AbortCause,
+    ) -> Result<Option<TransactionEnd>, MachineFault> {
+        let (earlier_entries, first_outcomes) = run.since_begin();
+        if !self.replay(&mut batch, earlier_entries, first_outcomes, entry.index)? {
+            // A reused instance had other outcomes. The run starts over from the transaction's first entry, with fresh
+            // instances.
+            run.begin_again(batch);
+            return Ok(None);
+        }
+        match cause {
+            AbortCause::Rejection(rejection) => {
+                // The entry's instance is lost, as on a replica whose transaction began with this entry.
+                batch.discard_instance();
+                // The entry is recorded as failed, without being run again.
+                self.apply_entry(&mut batch, entry, decoded, Some(&rejection))?;
+                run.record(batch, entry, decoded.body(), Err(rejection));
+                Ok(Some(TransactionEnd::Commit))
+            }
+            // The entry has no outcome yet, so it is the next one again. This time a fresh instance runs it.
+            AbortCause::ReusedInstance => {
+                run.batch = Some(batch);
+                Ok(None)
+            }
+            AbortCause::Oversized => {
+                run.batch = Some(batch);
+                Ok(Some(TransactionEnd::Halt(Stop::oversized(entry.index, "NAME").why.into())))
+            }
+        }
+    }
+
+    /// Whether the entry at `index` gets a transaction of its own, so that a crash in the commit can be blamed on it.
     fn commits_singly(&self, index: Index) -> bool {
         index <= self.core.options().commits_singly_through
     }
@@ -328,7 +406,7 @@ impl SqliteMachine {
         Ok(())
     }
 
-    /// The machine applies nothing more.
+    /// Halts the machine, so that it applies no further entry, and logs why.
     fn halt(&mut self, halt: Halt) {
         let index = self.visible_index() + 1;
         match &halt.waits_for {
@@ -369,6 +447,7 @@ impl SqliteMachine {
     }
 }
 
+/// Fails unless the entry at `index` is the `expected` next one.
 fn check_next(index: Index, expected: Index) -> Result<(), MachineFault> {
     if index == expected {
         return Ok(());

@@ -34,7 +34,7 @@ struct Extent {
 }
 
 impl Extent {
-    /// That of an empty transaction whose first entry will be at this position.
+    /// The extent of an empty transaction whose first entry will be at this position of the run.
     fn at(begun: usize) -> Extent {
         Extent { begun, ..Extent::default() }
     }
@@ -43,7 +43,8 @@ impl Extent {
 /// The time that a batch may take.
 pub(super) struct Slice {
     end: Option<Instant>,
-    /// The position of the newest entry that was begun. Entries that are applied again end no batch.
+    /// The furthest position in the run at which an entry was begun. The deadline applies only beyond it, so that a
+    /// batch never ends amid entries that are being applied again.
     reached: usize,
 }
 
@@ -60,7 +61,8 @@ impl Slice {
 }
 
 impl Run {
-    /// The entry that is to be applied next. If the time has passed, drops the remaining ones instead.
+    /// The entry that is to be applied next; `None` if none is left. If the slice's deadline has passed, the entries
+    /// without an outcome are dropped from the run, so that none is left.
     pub fn next_entry(&mut self, slice: &mut Slice) -> Option<Entry> {
         let position = self.outcomes.len();
         if position > slice.reached && slice.end.is_some_and(|end| end <= Instant::now()) {
@@ -95,7 +97,8 @@ impl Run {
         (self.entries.get(applied.clone()).unwrap_or_default(), self.outcomes.get(applied).unwrap_or_default())
     }
 
-    /// Has the transaction's entries applied again in this one, which is empty.
+    /// Replaces the open transaction by `batch`, which is empty, and forgets the outcomes of the old one. Its entries
+    /// are then applied again.
     pub fn begin_again(&mut self, batch: Batch) {
         self.batch = Some(batch);
         self.outcomes.truncate(self.extent.begun);
@@ -121,7 +124,8 @@ impl Run {
         })
     }
 
-    /// What the next batch needs: the open transaction and its entries. `None` if none is open.
+    /// Reduces the run to what the next batch needs: the open transaction, with its entries and their outcomes. `None`
+    /// if no transaction is open.
     pub fn left_open(mut self) -> Option<Run> {
         self.batch.as_ref()?;
         self.entries.truncate(self.outcomes.len());

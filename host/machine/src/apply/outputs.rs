@@ -30,59 +30,63 @@ pub(super) struct Produced {
 }
 
 impl Core {
-    /// Stores the files and alarms of an entry that has succeeded so far, within its savepoint, and returns its events and its calls. Rejects
-    /// the entry if its alarms and calls do not fit into the limits. `origin` is that of its command.
+    /// Takes the outputs of an entry that has succeeded so far. Stores its files and alarms within its savepoint, and
+    /// returns its events and calls, which are stored after the savepoint. Rejects the entry if its alarms and calls do
+    /// not fit into the limits. `origin` is that of the entry's command.
     pub(super) fn take_outputs(&mut self, batch: &mut Batch, origin: u64) -> Result<Produced, Ended> {
         let Some(Outputs { of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs() else {
             return Ok(Produced::default());
         };
         self.store_files(batch, &of_guest)?;
-        let has_own_table = |one: &Output| matches!(one, Output::Call { .. } | Output::File { .. });
+        // Calls and files have tables of their own. All other outputs need the tables for events and alarms.
+        let has_own_table = |output: &Output| matches!(output, Output::Call { .. } | Output::File { .. });
         if !(rows.is_empty() && unlisted.is_empty() && of_guest.iter().all(has_own_table)) {
             self.create_live_tables(batch)?;
         }
-        let mut produced = self.store_alarms(batch, of_guest, origin)?;
-        produced.events.extend(changes(self.conn()?, rows, &unlisted)?);
-        Ok(produced)
+        let mut outputs = self.store_alarms(batch, of_guest, origin)?;
+        outputs.events.extend(changes(self.conn()?, rows, &unlisted)?);
+        Ok(outputs)
     }
 
-    /// Stores the events of an entry that has succeeded, and removes old ones. Called after the entry's savepoint, in which
-    /// SQLite would copy each page before it changes it.
+    /// Stores the events of an entry that has succeeded, and removes those that have left the window. This runs after
+    /// the entry's savepoint is released, because within a savepoint SQLite copies each page before it changes it.
     pub(super) fn store_events(&mut self, batch: &mut Batch, events: Vec<StoredEvent>) -> Result<(), MachineFault> {
         let index = batch.meta().applied;
         let time_us = batch.meta().time_us;
-        let before = batch.now().live.bytes_used;
+        let bytes_before = batch.now().live.bytes_used;
         if !events.is_empty() {
-            let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
+            let stored = batch.live_mut().append(self.conn()?, index, time_us, events)?;
             self.announce(stored);
         }
         if batch.now().live.bytes_used > 0 {
             let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().grown());
             let free_bytes = batch.limits().database_bytes.saturating_sub(data_bytes);
             if batch.now().live.exceeds_window(time_us, free_bytes) {
-                batch.live_mut().trim(self.conn()?, time_us, free_bytes, before)?;
+                batch.live_mut().trim(self.conn()?, time_us, free_bytes, bytes_before)?;
             }
         }
         Ok(())
     }
 
-    /// Sets and cancels the alarms among a guest's outputs. Returns the others.
+    /// Sets and cancels the alarms among a guest's outputs, numbers its calls, and returns its events and calls.
+    /// Rejects the entry if alarms and calls make the machine's data exceed its limit.
     fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>, origin: u64) -> Result<Produced, Ended> {
         let conn = self.conn()?;
         let mut events = Vec::new();
         let mut calls = Vec::new();
         let mut grown = 0;
         let meta = *batch.meta();
-        let change = |kind: Kind, topic, other| StoredEvent { topic, other, kind: kind.into(), payload: Bytes::new() };
+        let topic_change =
+            |kind: Kind, topic, other| StoredEvent { topic, other, kind: kind.into(), payload: Bytes::new() };
         for output in outputs {
             match output {
                 Output::Emit { topic, payload } => {
                     events.push(StoredEvent { topic, payload: payload.into(), ..StoredEvent::default() });
                 }
-                Output::Follow { topic, other } => events.push(change(Kind::Follow, topic, other)),
-                Output::Unfollow { topic, other } => events.push(change(Kind::Unfollow, topic, other)),
+                Output::Follow { topic, other } => events.push(topic_change(Kind::Follow, topic, other)),
+                Output::Unfollow { topic, other } => events.push(topic_change(Kind::Unfollow, topic, other)),
                 Output::SetAlarm { name, at_us, payload } => {
-                    grown += batch.live_mut().set_alarm(conn, &name, (at_us, meta.time_us), &payload)?;
+                    grown += batch.live_mut().set_alarm(conn, &name, at_us, meta.time_us, &payload)?;
                 }
                 Output::CancelAlarm { name } => grown += batch.live_mut().remove_alarm(conn, &name)?,
                 Output::File { .. } => {}
@@ -93,8 +97,8 @@ impl Core {
         }
         if grown > 0 {
             let max = batch.limits().database_bytes;
-            let in_all = grown + self.database()?.effects().grown();
-            if in_all > 0 && batch.meta().data_bytes.saturating_add_signed(in_all) > max {
+            let total_growth = grown + self.database()?.effects().grown();
+            if total_growth > 0 && batch.meta().data_bytes.saturating_add_signed(total_growth) > max {
                 return Err(Cause::LimitReached { limit: Limit::DatabaseBytes, max, actual: None }.into());
             }
         }
@@ -102,6 +106,7 @@ impl Core {
         Ok(Produced { events, calls })
     }
 
+    /// Creates the tables for events and alarms, unless they exist.
     fn create_live_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
         if !batch.now().live.has_tables {
             batch.live_mut().create(self.conn()?)?;
@@ -110,14 +115,16 @@ impl Core {
         Ok(())
     }
 
-    /// Changes the window and the watched tables. The host that proposes the entry refuses values that are not valid; here they
-    /// are only kept within their bounds.
+    /// Changes the window and the watched tables. The host that proposes the entry refuses values that are not valid;
+    /// here they are only kept within their bounds.
     pub(super) fn set_events(&mut self, batch: &mut Batch, set: &SetEvents) -> Result<Bytes, Ended> {
         self.create_live_tables(batch)?;
         let live = batch.live_mut();
-        let or = |asked: u64, before: u64| if asked == 0 { before } else { asked };
+        let or_unchanged = |requested: u64, before: u64| if requested == 0 { before } else { requested };
         let Window { bytes, age_us } = live.window;
-        live.window = Window { bytes: or(set.events_bytes, bytes), age_us: or(set.events_age_us, age_us) }.effective();
+        live.window =
+            Window { bytes: or_unchanged(set.events_bytes, bytes), age_us: or_unchanged(set.events_age_us, age_us) }
+                .effective();
         let mut watched = live.watched.as_deref().unwrap_or_default().to_vec();
         watched.retain(|table| !set.remove_tables.iter().any(|removed| removed.eq_ignore_ascii_case(table)));
         for table in set.add_tables.iter().filter(|table| can_be_watched(table)) {
@@ -137,7 +144,9 @@ pub fn can_be_watched(table: &str) -> bool {
     (1..=NAME_BYTES_MAX - CHANGES_PREFIX.len()).contains(&table.len()) && !table.contains(char::is_control)
 }
 
-/// The events for the changes of watched tables.
+/// Turns the changed rows of watched tables into events. A table in `unlisted` gets one `Reset` event instead of an
+/// event for each row. So does a table whose column names would take the entry beyond [`COLUMNS_BYTES_MAX`], after the
+/// events that it has got so far.
 fn changes(
     conn: &Connection,
     rows: Vec<ChangedRow>,
@@ -150,20 +159,20 @@ fn changes(
         ..StoredEvent::default()
     };
     let mut events = Vec::new();
-    let mut known = BTreeMap::<String, Vec<String>>::new();
+    let mut columns_by_table = BTreeMap::<String, Vec<String>>::new();
     let mut unlisted = unlisted.clone();
-    let mut bytes = 0;
+    let mut column_bytes = 0;
     for ChangedRow { table, old, new } in rows {
         // After DDL the name may be that of a view, whose columns SQLite may be unable to find.
         if unlisted.contains(&table) {
             continue;
         }
-        if !known.contains_key(&table) {
-            known.insert(table.clone(), columns(conn, &table)?);
+        if !columns_by_table.contains_key(&table) {
+            columns_by_table.insert(table.clone(), columns(conn, &table)?);
         }
-        let columns = known.get(&table).map(Vec::as_slice).unwrap_or_default();
-        bytes += columns.iter().map(String::len).sum::<usize>();
-        if bytes > COLUMNS_BYTES_MAX {
+        let columns = columns_by_table.get(&table).map(Vec::as_slice).unwrap_or_default();
+        column_bytes += columns.iter().map(String::len).sum::<usize>();
+        if column_bytes > COLUMNS_BYTES_MAX {
             unlisted.insert(table);
             continue;
         }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 /// When the open transaction is committed although nothing needs its effects yet.
 ///
-/// The log has the transaction's entries, so no limit here decides a result or what survives a crash. Most pages that an entry
-/// changes are changed again by the next ones, so the later a commit, the less it costs for each entry. But a read may have to
-/// wait for it, and the entries are kept in memory until then, to be applied again if SQLite aborts the transaction.
+/// The log has the transaction's entries, so no limit here decides a result or what survives a crash. Most pages that
+/// an entry changes are changed again by the next ones, so the later a commit, the less it costs for each entry. But a
+/// read may have to wait for it, and the entries are kept in memory until then, to be applied again if SQLite aborts
+/// the transaction.
 ///
 /// The machine enforces the size limits. It has no timer, so its host enforces the age limit.
 #[derive(Clone, Copy, Debug)]
@@ -21,10 +22,12 @@ impl CommitPolicy {
     /// The age limit without load, and under the highest.
     const AGE: Duration = Duration::from_millis(250);
     const AGE_MAX: Duration = Duration::from_secs(5);
-    /// What each entry allows: above 1,000 writes a second, only a size limit or the highest age ends a transaction.
+    /// The age that each entry adds to the limit. So above 1,000 writes a second, only a size limit or
+    /// [`Self::AGE_MAX`] ends a transaction.
     const AGE_PER_ENTRY: Duration = Duration::from_millis(1);
-    /// What each open transaction of the host allows: all of its machines together commit at most 200 times a second for
-    /// their age. Among many machines, nearly every write would otherwise have a commit of its own.
+    /// The age that each open transaction of the host adds to the limit. So all machines together commit at most 200
+    /// times a second because of their age. Among many machines, nearly every write would otherwise have a commit of
+    /// its own.
     const AGE_PER_TRANSACTION: Duration = Duration::from_millis(5);
 
     /// Whether a transaction has reached a size limit with so many entries, whose commands and replies have `bytes`.
@@ -33,7 +36,8 @@ impl CommitPolicy {
         entries >= Self::ENTRIES_MAX || bytes >= Self::BYTES_MAX
     }
 
-    /// The age limit of a transaction with so many entries, on a host with so many open transactions. It grows with both.
+    /// The age limit of a transaction with so many entries, on a host with so many open transactions. It grows with
+    /// both.
     #[must_use]
     pub fn age_max(entries: u64, transactions: u32) -> Duration {
         let own = Self::AGE_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);

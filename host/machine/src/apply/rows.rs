@@ -1,7 +1,7 @@
 //! Applies the entry with an operator's statement, or with a batch of an import.
 //!
-//! A batch changes its import's mark in the savepoint of its rows, and only if the mark is where the batch expects it. So no row
-//! is added twice, however late or often a batch is repeated.
+//! A batch changes its import's mark in the savepoint of its rows, and only if the mark is where the batch expects it.
+//! So no row is added twice, however late or often a batch is repeated.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -24,6 +24,8 @@ use crate::{
 };
 
 impl Core {
+    /// Runs an operator's statement, or a batch of an import. The reply is an `ImportedRows`. A batch that does not
+    /// begin at its import's mark is not run: its reply has the present mark, and `applied` is false.
     pub(super) fn run_sql(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<Bytes, Ended> {
         let conn = self.conn()?;
         let before = entry.mark.as_ref().map(|moved| marks::read(conn, &moved.table, &moved.id)).transpose()?.flatten();
@@ -34,11 +36,16 @@ impl Core {
         let changed = self.run_statement(batch, entry)?;
         let mark = match &entry.mark {
             Some(moved) => {
-                let earlier = before.filter(|_| position > 0).map_or(0, |mark| mark.changed);
-                Some(self.move_mark(batch, moved, earlier.saturating_add(changed))?)
+                // A batch at position 0 begins the import anew, so the count of changed rows starts over.
+                let changed_earlier = match before {
+                    Some(mark) if position > 0 => mark.changed,
+                    _ => 0,
+                };
+                Some(self.move_mark(batch, moved, changed_earlier.saturating_add(changed))?)
             }
             None => {
-                // Those who may read the history may not read the data, which a statement can have.
+                // The history does not quote the statement: it may contain data, which readers of the history may not
+                // see.
                 let detail = Detail(vec![words("rows that a statement has changed: "), Part::Count(changed)]);
                 history::add(self.conn()?, batch.meta(), Happened::RowsChanged, None, detail)?;
                 None
@@ -47,21 +54,21 @@ impl Core {
         Ok(ImportedRows { applied: true, mark, changed, bad_row: None, index: 0 }.encode_to_vec().into())
     }
 
-    /// Returns the number of rows that it has changed.
+    /// Runs the entry's statement once for each row of its parameters. Returns the number of changed rows.
     fn run_statement(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<u64, Ended> {
         let values = SqlValues::decode(entry.values.clone()).map_err(|_| Cause::MalformedEntry)?.values;
         let values: Vec<Value> = values.into_iter().map(value_of).collect();
         if !(values.len() as u64).is_multiple_of(entry.rows) {
             return Err(Cause::MalformedEntry.into());
         }
-        let begun = self.costs().begin();
+        let started_at = self.costs().begin();
         let statement = Statement { sql: &entry.sql, rows: entry.rows, values: &values };
         let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
         let database = self.database_mut()?;
         let Ran { changed, sql_steps } =
             if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) }?;
-        if let Some(begun) = begun {
-            self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: begun.elapsed() });
+        if let Some(started_at) = started_at {
+            self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: started_at.elapsed() });
         }
         // A reused instance may remember rows.
         batch.discard_instance();
@@ -69,6 +76,7 @@ impl Core {
         changed
     }
 
+    /// Stores how far an import has come, with `changed` rows in all. Its first batch gets a line in the history.
     fn move_mark(&mut self, batch: &Batch, moved: &MoveMark, changed: u64) -> Result<ImportMark, MachineFault> {
         let meta = batch.meta();
         let position = moved.to;

@@ -30,8 +30,8 @@ use crate::{
     },
 };
 
-/// What an entry turns out to be in the state before it. The records of calls change outside of the entry's savepoint, because
-/// they must change also if the module fails.
+/// What the machine has to do for an entry, given the state before it. It is determined before the entry's savepoint
+/// and completed after it, because the records of calls must change even if the module fails.
 enum Work<'a> {
     /// A client's write, with the id of its request if that has come through a route.
     Write(&'a Call, Option<&'a [u8]>),
@@ -46,7 +46,7 @@ enum Work<'a> {
 }
 
 impl Work<'_> {
-    /// The call of the module, if that may use a reused instance.
+    /// The call of the module that this work consists of, which may run in a reused instance. `None` for other work.
     fn ask<'a>(&'a self, command: &'a Command) -> Option<Ask<'a>> {
         let write = |call: &'a Call| Ask::Apply {
             method: &call.method,
@@ -62,7 +62,7 @@ impl Work<'_> {
     }
 }
 
-/// How a client's call has ended.
+/// How the run of a write or of a handler has ended.
 struct Ran {
     result: Result<Bytes, Ended>,
     /// Whether the result comes from an instance that has run earlier entries.
@@ -72,14 +72,15 @@ struct Ran {
 }
 
 impl SqliteMachine {
-    /// Applies one entry within the open transaction. If `failed` is given, the entry is known to fail with it and is
-    /// not run.
+    /// Applies one entry within the open transaction: checks its session and the fence, runs it in a savepoint, extends
+    /// the effect digest, and remembers the answer. If `known_rejection` is given, the entry is recorded as failed with
+    /// it, and is not run.
     pub(super) fn apply_entry(
         &mut self,
         batch: &mut Batch,
         entry: &Entry,
         decoded: &Decoded,
-        failed: Option<&Rejection>,
+        known_rejection: Option<&Rejection>,
     ) -> Result<Applied, MachineFault> {
         batch.begin_entry(entry.index);
         let command = match decoded {
@@ -100,7 +101,8 @@ impl SqliteMachine {
         {
             return Ok(Applied::Done(answer));
         }
-        // The session does not remember this: the request may come again by the machine's present name.
+        // The session does not remember this refusal, because the same request may come again under the machine's
+        // present name, and must then run.
         if command.epoch < batch.now().fence && body.is_by_name() {
             return Ok(Applied::refused(Cause::Sealed));
         }
@@ -108,21 +110,22 @@ impl SqliteMachine {
         self.core.database_mut()?.ignore_pages(command.origin != 0);
         self.core.use_rules_of_engine()?;
         let work = self.core.begin_work(batch, command, body)?;
-        let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
-        self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
+        let free_data_bytes = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
+        self.core.database()?.effects().begin(i64::try_from(free_data_bytes).unwrap_or(i64::MAX));
         if let Some(watched) = &batch.now().live.watched {
             self.core.database()?.effects().watch(watched.clone());
         }
-        let outcome = match (failed, &work) {
+        let outcome = match (known_rejection, &work) {
             (Some(rejection), _) => Err(rejection.clone()),
             (None, Work::Answered(outcome)) => outcome.clone(),
             _ if command.skipped => Err(self.core.skip(batch, body)?),
             _ => match self.run_in_savepoint(batch, command, body, &work)? {
                 Applied::Done(outcome) => outcome,
-                lost => return Ok(lost),
+                aborted => return Ok(aborted),
             },
         };
         let outcome = self.core.end_work(batch, body, work, outcome)?;
+        // Checkpoints and reports compare the effect digest, and are not part of it.
         if !matches!(body, Body::Checkpoint(_) | Body::DigestReport(_)) && !self.core.is_undigested() {
             let database = self.core.database()?;
             let schema = |hasher: &mut blake3::Hasher| hash_schema(database.host(), hasher);
@@ -136,6 +139,8 @@ impl SqliteMachine {
         Ok(Applied::Done(outcome))
     }
 
+    /// Runs an entry in a savepoint. If it succeeds, the savepoint is released, and the entry's events and calls are
+    /// stored. If it is rejected, the savepoint is undone, unless SQLite has rolled back the whole transaction.
     fn run_in_savepoint(
         &mut self,
         batch: &mut Batch,
@@ -148,20 +153,21 @@ impl SqliteMachine {
         self.core.execute("SAVEPOINT _telegraft_entry")?;
         let Ran { result, reused, worn } = match work.ask(command) {
             Some(ask) => match self.run_call(batch, &ask)? {
-                ControlFlow::Break(lost) => return Ok(lost),
-                ControlFlow::Continue(ran) => ran,
+                ControlFlow::Break(aborted) => return Ok(aborted),
+                ControlFlow::Continue(run) => run,
             },
             None => Ran { result: self.run_other(batch, command, body), reused: false, worn: false },
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
-        match result.and_then(|reply| {
+        let result = result.and_then(|reply| {
             self.core.release_files(batch, body)?;
             Ok((reply, self.core.take_outputs(batch, command.origin).inspect_err(log_refused_outputs)?))
-        }) {
-            Ok((reply, produced)) => {
+        });
+        match result {
+            Ok((reply, outputs)) => {
                 self.core.execute("RELEASE _telegraft_entry")?;
-                self.core.store_events(batch, produced.events)?;
-                self.core.store_calls(batch, produced.calls)?;
+                self.core.store_events(batch, outputs.events)?;
+                self.core.store_calls(batch, outputs.calls)?;
                 batch.grow_data(self.core.database()?.effects().grown());
                 Ok(Applied::Done(Ok(reply)))
             }
@@ -200,7 +206,8 @@ impl SqliteMachine {
             Body::Remove(remove) => self.core.remove(batch, remove),
             Body::SetEngine(set) => self.core.set_engine(batch, index, set),
             Body::EndReuse(end) => self.core.end_reuse(batch, end),
-            // The digests of the other engine's replicas say nothing about this one's.
+            // A replica that stands in for another engine ignores checkpoints: the digests of that engine's replicas
+            // say nothing about its own.
             Body::Checkpoint(_) | Body::DigestReport(_) if self.core.stands_in(batch.now(), index) => Ok(Bytes::new()),
             Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
             Body::DigestReport(report) => self.core.take_report(batch, report),
@@ -212,12 +219,14 @@ impl SqliteMachine {
             Body::SetRoute(set) => self.core.set_route(batch, set),
             Body::AmendCalls(amend) => self.core.amend_calls(batch, amend, command.origin),
             Body::Release(_) => self.core.release(batch, command.origin),
-            // No result is due. The other two are never left for this method.
+            // `HandleResult` gets here only if no result is due. Calls and deliveries never get here.
             Body::HandleResult(_) | Body::Call(_) | Body::Delivery(_) => Ok(Bytes::new()),
         }
     }
 
-    /// Runs a write or a handler of a result, in a reused instance if the machine allows that. Breaks if the open transaction is lost.
+    /// Runs a write or a handler of a result, in a reused instance if the activation allows that, and twice if the
+    /// entry is [audited](super::reuse::audit). Returns `Break` if the first run of an audit has aborted the
+    /// transaction.
     fn run_call(&mut self, batch: &mut Batch, ask: &Ask<'_>) -> Result<ControlFlow<Applied, Ran>, MachineFault> {
         let index = batch.meta().applied;
         let mut reused = false;
@@ -227,30 +236,33 @@ impl SqliteMachine {
                 return self.lost_by_reuse(index, rejection, worn).map(ControlFlow::Break);
             }
             audit @ (Audit::None | Audit::Watched(_)) => {
-                let kept = self.reuses(batch, index);
-                reused = kept && batch.has_instance();
-                let called = self.core.call(batch, ask, kept);
-                worn = called.worn;
-                match called.answer {
+                let may_reuse = self.reuses(batch, index);
+                reused = may_reuse && batch.has_instance();
+                let call = self.core.call(batch, ask, may_reuse);
+                worn = call.worn;
+                match call.answer {
                     Err(Ended::Fault(fault)) => return Err(fault),
-                    _ if (called.worn || called.died) && self.core.undo()? => {
+                    // A reused instance that is worn or has died decides nothing, because that depends on its history.
+                    // Its run is undone, and a fresh instance runs the entry.
+                    _ if (call.worn || call.died) && self.core.undo()? => {
                         reused = false;
                         self.core.execute("SAVEPOINT _telegraft_entry")?;
                         self.core.call(batch, ask, false).answer
                     }
                     result => {
-                        if let Audit::Watched(fresh) = audit {
-                            self.compare(batch, index, fresh, &result)?;
+                        if let Audit::Watched(fresh_digest) = audit {
+                            self.compare(batch, index, fresh_digest, &result)?;
                         }
                         result
                     }
                 }
             }
-            Audit::Ran(digest) => {
-                // Keep this instance if there is none yet.
+            Audit::Ran(reused_digest) => {
+                // The reused instance has had its run, and a fresh one now decides. If no instance is kept, asking for
+                // reuse also gives a fresh one, and keeps it for the next entries.
                 let keep = !batch.has_instance();
                 let result = self.core.call(batch, ask, keep).answer;
-                self.compare(batch, index, digest, &result)?;
+                self.compare(batch, index, reused_digest, &result)?;
                 result
             }
         };
@@ -271,7 +283,9 @@ fn log_refused_outputs(ended: &Ended) {
 }
 
 impl Core {
-    /// A copy that replays the archive of an earlier engine must allow what that has allowed, and reject what it has rejected.
+    /// Selects the SQL rules of the engine under whose name the machine is open. That is this program's engine, except
+    /// when a restore replays the archive of an earlier one: the replay must allow and reject exactly what that engine
+    /// did.
     fn use_rules_of_engine(&mut self) -> Result<(), MachineFault> {
         let engine = &self.options().engine;
         let is_first_bounded = is_first_bounded_engine(engine);
@@ -285,6 +299,7 @@ impl Core {
         Ok(())
     }
 
+    /// Determines what an entry has to do, and changes the records of calls that must change whatever its outcome is.
     fn begin_work<'a>(
         &mut self,
         batch: &mut Batch,
@@ -294,7 +309,8 @@ impl Core {
         Ok(match body {
             Body::Call(call) => {
                 let route = command.caller.as_ref().and_then(|caller| caller.route.as_deref());
-                // The host that took the write may not have had this module yet.
+                // A method that answers a route may be called only through that route. The host that took the write
+                // checks that too, but it may not have had this module yet.
                 if route.is_none()
                     && batch.now().active.as_ref().is_some_and(|active| active.answers_route(&call.method))
                 {
@@ -304,6 +320,7 @@ impl Core {
                     }
                     .into())));
                 }
+                // A request through a route may have an id. If it was answered before, its receipt has the reply.
                 let id = route.filter(|id| !id.is_empty());
                 if let Some(id) = id
                     && let Some(reply) = receipts::reply(self.conn()?, id)?
@@ -317,9 +334,9 @@ impl Core {
                 ControlFlow::Continue(mark) => Work::Delivery(delivery, mark),
                 ControlFlow::Break(outcome) => Work::Answered(outcome),
             },
-            _ => self.begin_result(batch, body)?.map_or(Work::Other, |ended| {
-                let payload = ended.result().encode_to_vec();
-                Work::Result(Box::new(ended), payload)
+            _ => self.begin_result(batch, body)?.map_or(Work::Other, |result| {
+                let payload = result.result().encode_to_vec();
+                Work::Result(Box::new(result), payload)
             }),
         })
     }
@@ -333,7 +350,7 @@ impl Core {
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
         match (work, &outcome, body) {
-            (Work::Result(ended, _), ..) => return self.end_result(batch, *ended, outcome),
+            (Work::Result(result, _), ..) => return self.end_result(batch, *result, outcome),
             (Work::Delivery(delivery, mark), ..) => self.end_delivery(batch, delivery, mark, &outcome)?,
             (Work::Write(_, Some(id)), Ok(reply), _) => {
                 if receipts::add(self.conn()?, id, batch.meta().time_us, reply)? {

@@ -18,7 +18,8 @@ use crate::{
 };
 
 impl Core {
-    /// Changes the machine's own settings, unless they would be too many. The host that proposes the entry has checked each one.
+    /// Changes the machine's own settings, unless they would be too many, which the reply then says. The host that
+    /// proposes the entry has checked each setting.
     pub(super) fn change_settings(&mut self, batch: &mut Batch, change: &ChangeSettings) -> Result<Bytes, Ended> {
         let before = settings::read(self.conn()?)?;
         let mut values = before.clone();
@@ -32,13 +33,19 @@ impl Core {
         Ok(ChangedSettings { are_too_many }.encode_to_vec().into())
     }
 
-    /// Replaces the settings from prefixes, and takes the new limits of templates, unless the machine has newer ones.
+    /// Replaces the settings that come from prefixes, and takes over the new limits of templates. Has no effect if the
+    /// machine already has this version of the directory's settings, or a later one.
     pub(super) fn inherit_settings(&mut self, batch: &mut Batch, entry: &InheritSettings) -> Result<Bytes, Ended> {
-        let known = batch.now().inherited.clone();
-        if known.as_ref().is_some_and(|known| known.origin == entry.origin && known.version >= entry.version) {
+        let previous = batch.now().inherited.clone();
+        if previous
+            .as_ref()
+            .is_some_and(|previous| previous.origin == entry.origin && previous.version >= entry.version)
+        {
             return Ok(Bytes::new());
         }
-        let is_restored = known.as_ref().is_some_and(|known| known.origin != entry.origin);
+        // The machine's last inherited settings are of another origin, so it was restored since. Those settings stay,
+        // as restored ones, unless the entry replaces them.
+        let is_restored = previous.as_ref().is_some_and(|previous| previous.origin != entry.origin);
         let before = settings::read(self.conn()?)?;
         let mut values = Values::new();
         for ((name, source), value) in before.clone() {
@@ -51,10 +58,15 @@ impl Core {
         put(&mut values, &entry.settings, Source::Prefix);
         let changed = self.replace_settings(batch, &before, &values, "by a prefix: ")?;
         if let Some(limits) = &entry.limits {
-            // A recovered cluster has another id, but the same groups and templates, so the machine's own limits stay.
-            let is_of_others = |known: &Inherited| is_restored && !has_same_group(&known.origin, &entry.origin);
-            let taken = |known: &Inherited| if is_of_others(known) { 0 } else { known.version.saturating_add(1) };
-            self.inherit_limits(batch, limits, known.map_or(0, |known| taken(&known).max(limits.after)), &changed)?;
+            let first_version = match &previous {
+                None => 0,
+                // The machine was restored into another group, so it has taken none of these limits yet.
+                Some(previous) if is_restored && !has_same_group(&previous.origin, &entry.origin) => limits.after,
+                // This includes a recovered cluster, which has another id, but the same groups and templates. The
+                // machine takes only limits that are newer than those it has seen, so its own changes stay.
+                Some(previous) => previous.version.saturating_add(1).max(limits.after),
+            };
+            self.inherit_limits(batch, limits, first_version, &changed)?;
         }
         let inherited = Inherited::of(entry);
         inherited.write(self.conn()?)?;
@@ -62,8 +74,8 @@ impl Core {
         Ok(Bytes::new())
     }
 
-    /// Stores the values. The history gets the names of those that have changed for the module, after `cause`.
-    /// Returns these names.
+    /// Stores the settings `after`. If the module sees a difference from `before`, the history gets a line with `cause`
+    /// and the names of the changed settings. Returns those names, separated by commas; empty if there are none.
     fn replace_settings(
         &mut self,
         batch: &mut Batch,
@@ -102,7 +114,7 @@ fn has_same_group(one: &str, other: &str) -> bool {
     matches!((one.rsplit_once('.'), other.rsplit_once('.')), (Some((_, one)), Some((_, other))) if one == other)
 }
 
-/// Sets values. Each ends a restored one with its name, which must not return when the new one is unset.
+/// Sets values. Each one removes the restored setting of its name, which must not reappear when the new value is unset.
 fn put(values: &mut Values, settings: &[Setting], source: Source) {
     for Setting { name, value } in settings {
         values.remove(&(name.clone(), Source::Restored));

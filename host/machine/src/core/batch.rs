@@ -12,14 +12,15 @@ use telegraft_wasm::Guest;
 use crate::state::{
     active::ActiveModule,
     calls::Calls,
-    files::FileTotals,
+    files::{EntryStamp, FileTotals},
     limits::Limits,
     live::Live,
     schema::{EffectDigest, Meta},
     settings::Inherited,
 };
 
-/// The values besides rows that entries change.
+/// The part of the machine's state that is kept in memory and changed by entries. An entry that is undone gets the
+/// earlier copy back.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Volatile {
     pub meta: Meta,
@@ -88,6 +89,7 @@ impl Batch {
         }
     }
 
+    /// The in-memory state with all changes of the transaction so far.
     pub(crate) fn now(&self) -> &Volatile {
         &self.now
     }
@@ -151,11 +153,11 @@ impl Batch {
     }
 
     /// The index and the time of the entry.
-    pub(crate) fn entry(&self) -> (Index, u64) {
-        (self.now.meta.applied, self.now.meta.time_us)
+    pub(crate) fn entry(&self) -> EntryStamp {
+        EntryStamp { index: self.now.meta.applied, time_us: self.now.meta.time_us }
     }
 
-    /// Takes the totals after a change of files. Their rows count for the size of the data.
+    /// Replaces the totals of files after a change, and adds the growth of their rows to the size of the data.
     pub(crate) fn count_files(&mut self, files: FileTotals) {
         self.grow_data(files.grown_since(&self.now.files));
         self.now.files = files;

@@ -49,7 +49,8 @@ pub(crate) struct Core {
     compiler: Compiler,
     options: MachineOptions,
     open: Open,
-    /// Declared after the database, so that it is dropped after it.
+    /// Ends the pins when it is dropped. That must happen after the database is closed, so this field must be declared
+    /// after `open`.
     keeping: Keeping,
     loaded: Loaded,
     /// Encoded commands of committed transactions that are to be proposed.
@@ -70,7 +71,7 @@ pub(crate) struct Core {
 struct Untold {
     events: Vec<Arc<EntryEvents>>,
     calls: Vec<(Index, CallChange)>,
-    /// The newest entry that has emptied the window, or 0.
+    /// The newest entry that has removed all events from the window, as a rollback to a kept state does; or 0.
     gap: Index,
 }
 
@@ -112,7 +113,7 @@ pub(crate) struct Halt {
 }
 
 impl From<String> for Halt {
-    /// A reason that somebody must remove.
+    /// A halt that lasts until an operator removes its cause.
     fn from(why: String) -> Halt {
         Halt { why, waits_for: None, needed_bytes: 0 }
     }
@@ -130,17 +131,23 @@ pub(crate) struct Committed {
     pub halting: Option<String>,
 }
 
+/// What a [`Core`] is made of when a machine is opened.
+pub(crate) struct CoreParts {
+    pub compiler: Compiler,
+    pub options: MachineOptions,
+    pub keeping: Keeping,
+    /// The writer's connection.
+    pub database: Database,
+    pub loaded: Loaded,
+    pub published: Arc<Published>,
+    /// The connections of readers.
+    pub connections: Arc<Connections>,
+}
+
 /// Opening.
 impl Core {
-    pub(crate) fn new(
-        compiler: Compiler,
-        options: MachineOptions,
-        keeping: Keeping,
-        database: Database,
-        loaded: Loaded,
-        published: Arc<Published>,
-        connections: Arc<Connections>,
-    ) -> Core {
+    pub(crate) fn new(parts: CoreParts) -> Core {
+        let CoreParts { compiler, options, keeping, database, loaded, published, connections } = parts;
         published.inherit(loaded.committed.inherited.clone());
         published.raise_fence(loaded.committed.fence);
         published.count_files(loaded.committed.files);
@@ -160,7 +167,7 @@ impl Core {
         }
     }
 
-    /// Takes the database out, to be closed and replaced by another one.
+    /// Takes the writer's connection out, so that the caller can close it and replace the database.
     pub(crate) fn give_up_database(&mut self) -> Result<Box<Database>, MachineFault> {
         mem::take(&mut self.open).database.ok_or_else(database_lost)
     }
@@ -187,8 +194,8 @@ impl Core {
 
 /// Closing an idle machine.
 impl Core {
-    /// Closes the database and all that came from it, until [`Core::reopen`]. What is small stays: the module, the
-    /// limits, what is published.
+    /// Closes the database and frees the sessions and the readers' connections, until [`Core::reopen`]. What takes
+    /// little memory stays: the active module, the limits, and the published values.
     pub(crate) fn close(&mut self) -> Result<(), MachineFault> {
         let Some(database) = std::mem::take(&mut self.open).database else { return Ok(()) };
         self.loaded.sessions = Sessions::default();
@@ -204,7 +211,7 @@ impl Core {
             return Ok(());
         }
         let path = self.connections.path();
-        // It would be created.
+        // Opening a missing file would create an empty database, so its absence is reported first.
         if let Err(error) = std::fs::metadata(path) {
             let is_gone = error.kind() == std::io::ErrorKind::NotFound;
             let fault = file_fault("find", path, error);
@@ -241,6 +248,7 @@ impl Core {
         self.keeper().dir()
     }
 
+    /// What owns the machine's pinned commits and kept states.
     pub(crate) fn keeper(&self) -> &Arc<Keeper> {
         &self.keeping.0
     }
@@ -250,6 +258,7 @@ impl Core {
         &self.connections
     }
 
+    /// The in-memory state as of the last commit. The open transaction's is [`Batch::now`].
     pub(crate) fn committed(&self) -> &Volatile {
         &self.loaded.committed
     }
@@ -271,7 +280,8 @@ impl Core {
         self.loaded.halted.as_ref().map(|halt| &*halt.why)
     }
 
-    /// What the machine waits for before it can continue.
+    /// What the machine waits for before it can continue by itself. `None` if it is running, or only an operator can
+    /// help.
     pub(crate) fn waits_for(&self) -> Option<WaitsFor> {
         match &self.loaded.halted {
             Some(halt) => halt.waits_for.clone(),
@@ -289,12 +299,13 @@ impl Core {
         self.published.unsettled()
     }
 
-    /// The machine applies nothing more.
+    /// Halts the machine, so that it applies no further entry, and publishes how much disk space it needs, if any.
     pub(crate) fn halt(&mut self, halt: Halt) {
         self.published.need_space(halt.needed_bytes);
         self.loaded.halted = Some(halt);
     }
 
+    /// Takes the encoded commands that committed transactions have queued for the host to propose.
     pub(crate) fn take_proposals(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.proposals)
     }
@@ -315,19 +326,22 @@ impl Core {
         self.untold.events.push(Arc::new(events));
     }
 
-    /// Has [`Core::tell`] leave out the entries up to `index`. Subscribers then look for them in the database, and learn there
-    /// that they have left the window.
+    /// Has [`Core::tell`] leave out the entries up to `index`. Subscribers then look for them in the database, and
+    /// learn there that they have left the window.
     pub(crate) fn announce_gap(&mut self, index: Index) {
         self.untold.gap = index;
     }
 
-    /// Keeps a change of calls for [`Core::tell`]. Its entry must not be undone alone any more.
+    /// Queues a change of calls for [`Core::tell`]. Call this only when the entry's savepoint can no longer be undone,
+    /// because the queue forgets changes only with a whole transaction.
     pub(crate) fn announce_call(&mut self, batch: &Batch, change: CallChange) {
         self.untold.calls.push((batch.meta().applied, change));
     }
 
-    /// Tells the listeners of the entries after `after`, including those of an open transaction. Earlier ones may have been
-    /// applied again meanwhile.
+    /// Tells the listeners what the entries after the index `after` have done: their changed rows, calls and events.
+    /// That includes the entries of the `open` transaction.
+    ///
+    /// A replay may have applied earlier entries again and queued their notifications a second time. Those are dropped.
     pub(crate) fn tell(&mut self, after: Index, open: Option<&Batch>) {
         let Untold { events, mut calls, gap } = mem::take(&mut self.untold);
         let now = open.map_or(self.committed(), Batch::now);
@@ -346,10 +360,15 @@ impl Core {
         let listener = self.published.change_listener(now.meta.applied);
         let database = self.open.database.as_deref();
         let marks = database.and_then(|database| database.effects().take_marks(listener.is_some()));
-        let is_same = now.active.as_ref().map(Arc::as_ptr) == self.active().map(Arc::as_ptr)
-            && !database.is_some_and(Database::has_changed_schema);
+        let has_same_module = now.active.as_ref().map(Arc::as_ptr) == self.active().map(Arc::as_ptr);
+        let has_same_module_and_schema = has_same_module && !database.is_some_and(Database::has_changed_schema);
         if let Some(listener) = listener {
-            listener.hear(now.meta.applied, marks.filter(|_| is_same).unwrap_or_else(|| vec![EVERYTHING]));
+            let marks = match marks {
+                Some(marks) if has_same_module_and_schema => marks,
+                // The changed rows are unknown, or any read may have another result even with the same rows.
+                _ => vec![EVERYTHING],
+            };
+            listener.hear(now.meta.applied, marks);
         }
     }
 
@@ -366,7 +385,8 @@ impl Core {
         self.fault.clone().map_or(Ok(()), Err)
     }
 
-    /// Makes the machine refuse all work from here on. If it only lacks disk space, it also halts, and says how much it needs.
+    /// Makes the machine refuse all work from here on. If it only lacks disk space, it also halts, and says how much it
+    /// needs.
     pub(crate) fn poison(&mut self, fault: &MachineFault) {
         let is_first = self.fault.replace(fault.clone()).is_none();
         // Dropping the database releases the file's lock and rolls back the open transaction.
@@ -384,7 +404,8 @@ impl Core {
         self.connections.begin_writing();
         self.keeper().file().room().begin_transaction();
         self.database_mut()?.begin()?;
-        // This begins the marking of rows for a new listener, which has no older state.
+        // Rows are marked only while somebody listens. This call turns that on for a listener that has come since the
+        // last transaction.
         self.tell_changes(self.committed());
         Ok(Batch::new(self.loaded.committed.clone(), self.open.instance.take()))
     }
@@ -419,7 +440,8 @@ impl Core {
         let conn = self.open.database.as_deref().ok_or_else(database_lost)?.host();
         self.loaded.sessions.prune(conn, now.meta.applied)?;
         if defects::active(Defect::AppliedIndexApart) {
-            // The data first, the applied index in a transaction of its own.
+            // The data and the applied index must be committed together, or a crash between them would apply entries
+            // twice. The injected defect commits the data first, and the applied index in a transaction of its own.
             self.database_mut()?.commit()?;
             self.database_mut()?.begin()?;
         }
@@ -430,6 +452,7 @@ impl Core {
         if now.calls != self.loaded.committed.calls {
             now.calls.write(self.conn()?)?;
         }
+        // Live reads must hear of the changes before any read can see them.
         self.tell_changes(&now);
         self.database_mut()?.commit()?;
         if let Some(bytes) = self.options.checkpoint_bytes
@@ -437,7 +460,8 @@ impl Core {
         {
             self.open.durable = now.meta.applied;
         }
-        // The log cannot replace this state after a power loss: its entries need an engine that soon no host has.
+        // A change of the engine is made durable at once. After a power loss the log could not rebuild this state,
+        // because its entries need the old engine, which soon no host has.
         if self.loaded.committed.engine().is_some_and(|before| Some(before) != now.engine()) {
             self.database_mut()?.make_durable()?;
             self.open.durable = now.meta.applied;
@@ -489,7 +513,8 @@ impl Core {
         Ok(true)
     }
 
-    /// Raises the fence. Readers learn of that before the commit, so none of them sees a later state with the old fence.
+    /// Raises the fence. Readers learn of that before the commit, so none of them sees a later state with the old
+    /// fence.
     pub(crate) fn seal(&self, batch: &mut Batch, epoch: u64) -> Result<(), MachineFault> {
         if epoch > batch.now.fence {
             fence::write(self.conn()?, epoch)?;
@@ -504,7 +529,7 @@ impl Core {
         self.loaded.sessions.answer(self.conn()?, at, self.options.session_entries, request)
     }
 
-    /// The entry that has given that answer.
+    /// The index of the entry that has first answered this request, if that is still remembered at the entry `at`.
     pub(crate) fn first_of(&self, at: Index, request: &Request<'_>) -> Option<Index> {
         self.loaded.sessions.first(at, self.options.session_entries, request)
     }

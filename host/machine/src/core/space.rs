@@ -1,8 +1,8 @@
-//! What a machine does about its disk space: it waits when a transaction finds no room, and empties a long write-ahead log (WAL)
-//! when it is idle.
+//! What a machine does about its disk space: it waits when a transaction finds no room, and empties a long write-ahead
+//! log (WAL) when it is idle.
 //!
-//! Waiting is like a crash of this one machine. The open transaction is lost, and the log has its entries. The host opens the
-//! machine again when the disk has room, so a lack of space decides no result.
+//! Waiting is like a crash of this one machine. The open transaction is lost, and the log has its entries. The host
+//! opens the machine again when the disk has room, so a lack of space decides no result.
 
 use telegraft_ports::{FaultKind, MachineFault, anchor, chain};
 use telegraft_sqlite::{Database, on_large_stack};
@@ -16,7 +16,8 @@ const IDLE_WAL_BYTES_MAX: u64 = 8 << 20;
 const SLACK_BYTES: u64 = 2 << 20;
 
 impl Core {
-    /// Halts the machine after `fault` has found no room, and gives back the space of the transaction that is open on `database`.
+    /// Halts the machine after `fault` has found no room, and gives back the space of the transaction that is open on
+    /// `database`.
     pub(super) fn wait_for_space(&mut self, fault: &MachineFault, database: Option<Box<Database>>) {
         self.connections.keep_none();
         // The states that are not written yet are continued when the machine is opened again.
@@ -35,6 +36,7 @@ impl Core {
         self.halt(halt);
     }
 
+    /// Estimates the free disk space with which the machine can continue, and describes that for the operator.
     fn halt_for_space(&self) -> Halt {
         let options = &self.options;
         let free_bytes = (options.free_bytes)(self.dir()).unwrap_or(0);
@@ -43,7 +45,8 @@ impl Core {
         let file_bytes = room.file_bytes();
         let mut transaction_bytes = demand.needed_bytes(file_bytes);
         if !demand.is_complete {
-            // Each attempt must have clearly more room than the last one, or it would fill the disk again for nothing.
+            // The transaction was cut off, so its full size is unknown. Each attempt must have clearly more room than
+            // the last one, or it would fill the disk again for nothing.
             transaction_bytes += transaction_bytes / 2;
         }
         let mut needed_bytes = options.reserve_bytes + transaction_bytes;
@@ -104,6 +107,7 @@ impl Core {
     }
 }
 
+/// Rolls back the open transaction, gives the disk space of its WAL back, and closes the database.
 fn undo_and_close(mut database: Database) -> Result<(), MachineFault> {
     database.roll_back()?;
     database.cut_wal()?;

@@ -24,62 +24,71 @@ use crate::{
 };
 
 impl Core {
-    /// Activates an uploaded module. Runs its `init` if its name is new to the machine or its schema version has risen.
+    /// Activates an uploaded module. Runs its `runs_init` if its name is new to the machine or its schema version has
+    /// risen. Before `runs_init` runs, the state is kept for a rollback, unless this is the machine's first module.
     pub(crate) fn activate(&mut self, batch: &mut Batch, index: Index, activate: &Activate) -> Result<Bytes, Ended> {
         if activate.only_first && batch.active().is_some() {
             return Ok(Bytes::new());
         }
         let current = batch.now().active.clone();
-        let again = current.as_ref().is_some_and(|current| current.record.digest.0 == *activate.digest);
+        let is_already_active = current.as_ref().is_some_and(|current| current.record.digest.0 == *activate.digest);
         let at = current.as_ref().map_or(0, |current| current.record.activated_index);
+        // Another activation has come in between. If that one has activated the same module, the request is fulfilled.
         if let Some(expected) = activate.expected_index.filter(|expected| *expected != at) {
-            return if again { Ok(Bytes::new()) } else { Err(Cause::ActivatedMeanwhile { at, expected }.into()) };
+            return if is_already_active {
+                Ok(Bytes::new())
+            } else {
+                Err(Cause::ActivatedMeanwhile { at, expected }.into())
+            };
         }
         let limits = match (batch.now().limits, &activate.limits) {
             (Some(limits), _) => limits,
-            (None, Some(asked)) => Limits::from(asked).effective(),
+            (None, Some(requested)) => Limits::from(requested).effective(),
             (None, None) => Limits::DEFAULT,
         };
         let engine = if activate.engine.is_empty() { &self.options().engine } else { &activate.engine }.to_owned();
         let active = self.ready(index, &activate.digest, activate.reuse, engine, limits)?;
         let record = &active.record;
         let conn = self.conn()?;
-        let last = catalog::schema_version(conn, &record.name)?;
-        if let Some(current) = current.filter(|_| activate.returns && !again)
-            && let Some(last) = last.filter(|last| *last >= record.schema)
+        let data_schema = catalog::schema_version(conn, &record.name)?;
+        if activate.returns
+            && !is_already_active
+            && let Some(current) = current
+            && let Some(data_schema) = data_schema
+            && data_schema >= record.schema
         {
-            return self.return_to(batch, activate, (&*current, active), last);
+            return self.return_to(batch, activate, &current, active, data_schema);
         }
-        if let Some(last) = last.filter(|last| *last > record.schema) {
+        if let Some(data_schema) = data_schema.filter(|data_schema| *data_schema > record.schema) {
             let name = record.name.clone();
             let version = record.version.clone();
-            return Err(Cause::SchemaOlder { name, version, schema: record.schema, last }.into());
+            return Err(Cause::SchemaOlder { name, version, schema: record.schema, last: data_schema }.into());
         }
-        if last.is_none() {
+        if data_schema.is_none() {
             catalog::admit_name(conn)?;
         }
-        let init = last.is_none_or(|last| last < record.schema);
-        let keep = init && batch.active().is_some();
-        if keep {
+        let runs_init = data_schema.is_none_or(|data_schema| data_schema < record.schema);
+        let keeps_state = runs_init && batch.active().is_some();
+        if keeps_state {
             self.keeper().keep(index, self.options())?;
         }
-        // Write the limits before `init` runs, which may depend on them.
+        // Write the limits before `runs_init` runs, which may depend on them.
         limits::write(conn, &limits)?;
-        if init {
+        if runs_init {
             let limits = if activate.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
-            let answer = self.ask_fresh(batch, &active, &limits, &Ask::Init { from_schema: last });
+            let answer = self.ask_fresh(batch, &active, &limits, &Ask::Init { from_schema: data_schema });
             answer.map_err(|ended| within(ended, Migration::Init, &active.label))?;
         }
         let conn = self.conn()?;
         catalog::set_schema_version(conn, &record.name, record.schema)?;
-        if again {
+        if is_already_active {
             // The same module is active already, so there is no new rollback.
             set_newest_reuse(conn, record.reuse)?;
         } else {
-            push_activation(conn, record, last, keep, batch.meta().data_bytes, batch.meta().commands)?;
+            push_activation(conn, record, data_schema, keeps_state, batch.meta().data_bytes, batch.meta().commands)?;
         }
-        let by = activate.step.map(|step| format!(", by rollout {}", step.rollout)).unwrap_or_default();
-        let detail = self.remove_obsolete(activate, init_said(last, init) + &by)?;
+        let rollout_remark = activate.step.map(|step| format!(", by rollout {}", step.rollout)).unwrap_or_default();
+        let detail = self.remove_obsolete(activate, init_said(data_schema, runs_init) + &rollout_remark)?;
         history::add(conn, batch.meta(), Happened::Activated, Some(record), detail)?;
         batch.set_limits(limits);
         self.switch_to(batch, index, active)?;
@@ -122,6 +131,7 @@ impl Core {
         Ok(ActiveModule::new(record, limits, service, prepared))
     }
 
+    /// Makes `active` the active module as of the entry at `index`, in the tables and in memory.
     pub(super) fn switch_to(
         &mut self,
         batch: &mut Batch,
@@ -134,7 +144,8 @@ impl Core {
         Ok(())
     }
 
-    /// Records that an activation or a rollback was refused.
+    /// If the rejected entry is an activation or a rollback, records its refusal in the history, and in the row of its
+    /// rollout.
     pub(crate) fn record_refusal(
         &self,
         batch: &mut Batch,
@@ -163,7 +174,7 @@ impl Core {
     }
 }
 
-/// Adds to a rejection during which migration it happened.
+/// Wraps a rejection in one that says in which migration, of the module `label`, it happened. Faults pass unchanged.
 pub(super) fn within(ended: Ended, migration: Migration, label: &str) -> Ended {
     match ended {
         Ended::Rejected(Rejection { cause }) => {
@@ -173,10 +184,11 @@ pub(super) fn within(ended: Ended, migration: Migration, label: &str) -> Ended {
     }
 }
 
-fn init_said(last: Option<u32>, init: bool) -> String {
-    match (last, init) {
+/// The history's text for an activation. `data_schema` is the schema version that the module's name had before.
+fn init_said(data_schema: Option<u32>, runs_init: bool) -> String {
+    match (data_schema, runs_init) {
         (None, _) => "first activation of this name".to_owned(),
-        (Some(last), true) => format!("schema version risen from {last}"),
+        (Some(data_schema), true) => format!("schema version risen from {data_schema}"),
         (Some(_), false) => "schema version unchanged".to_owned(),
     }
 }

@@ -20,11 +20,16 @@ const STATES_KEPT: usize = 2;
 
 /// An activation on the stack.
 pub(crate) struct Activation {
+    /// The index of the activation's entry.
     pub at: Index,
     pub digest: Digest,
+    /// Whether instances of the module may be reused.
     pub reuse: bool,
+    /// Whether the state before the activation is kept for a rollback.
     pub kept: bool,
+    /// The logical size of the machine's data before the activation, in bytes.
     pub data_bytes: u64,
+    /// The number of writes that the machine had applied before the activation.
     pub commands: u64,
 }
 
@@ -62,15 +67,15 @@ pub(crate) fn kept(conn: &Connection) -> Result<Vec<Index>, MachineFault> {
     Ok(activations(conn)?.into_iter().filter(|activation| activation.kept).map(|activation| activation.at).collect())
 }
 
-/// Gives up the `many` oldest rollbacks, and the kept state of the activation that is then the oldest, because there is
-/// no module to return to with it.
-pub(super) fn give_up_oldest(conn: &Connection, many: usize) -> Result<(), MachineFault> {
+/// Removes the `count` oldest activations from the stack. The activation that is then the oldest loses its kept state,
+/// even if `count` is 0, because there is no earlier module to return to with that state.
+pub(super) fn give_up_oldest(conn: &Connection, count: usize) -> Result<(), MachineFault> {
     sql("the activations", || {
         conn.prepare_cached(
             "DELETE FROM _telegraft_activations WHERE at IN \
              (SELECT at FROM _telegraft_activations ORDER BY at LIMIT ?1)",
         )?
-        .execute([many as i64])?;
+        .execute([count as i64])?;
         conn.prepare_cached(
             "UPDATE _telegraft_activations SET kept = 0 WHERE at = (SELECT min(at) FROM _telegraft_activations)",
         )?
@@ -79,18 +84,21 @@ pub(super) fn give_up_oldest(conn: &Connection, many: usize) -> Result<(), Machi
     .map(drop)
 }
 
-/// Removes the activations after the newest one of `target`, and returns whether it has one. If not, removes all from the first
-/// one with a higher schema version on, because no rollback migrates upward.
+/// Prepares the stack for a return to the module `target`, and returns whether the stack has an activation of it.
+///
+/// If it has, all activations after the newest such one are removed. If not, all activations are removed from the first
+/// one that has `target`'s name and a higher schema version: a rollback to those would have to migrate upward, which no
+/// rollback does.
 pub(super) fn undo_later_than(conn: &Connection, target: &ModuleRecord) -> Result<bool, MachineFault> {
-    let own = activations(conn)?.into_iter().find(|activation| activation.digest == target.digest);
+    let of_target = activations(conn)?.into_iter().find(|activation| activation.digest == target.digest);
     sql("the activations", || {
         conn.prepare_cached(
             "DELETE FROM _telegraft_activations WHERE at >= \
              coalesce(?1 + 1, (SELECT min(at) FROM _telegraft_activations WHERE name = ?2 AND schema > ?3))",
         )?
-        .execute(params![own.as_ref().map(|own| own.at as i64), target.name, target.schema])
+        .execute(params![of_target.as_ref().map(|of_target| of_target.at as i64), target.name, target.schema])
     })?;
-    Ok(own.is_some())
+    Ok(of_target.is_some())
 }
 
 /// The module that was active before the current one; `None` if there is none to roll back to.
@@ -113,6 +121,7 @@ fn activation(row: &Row<'_>) -> rusqlite::Result<Activation> {
     })
 }
 
+/// Sets whether the newest activation allows reuse of instances.
 pub(super) fn set_newest_reuse(conn: &Connection, reuse: bool) -> Result<(), MachineFault> {
     sql("an activation", || {
         conn.prepare_cached(
@@ -123,6 +132,9 @@ pub(super) fn set_newest_reuse(conn: &Connection, reuse: bool) -> Result<(), Mac
     .map(drop)
 }
 
+/// Puts an activation on the stack. Then trims the stack to [`ACTIVATIONS_KEPT`] activations, of which only the newest
+/// [`STATES_KEPT`] with a kept state retain it. `from_schema` is the schema version of the module's name before the
+/// activation; the last three parameters are as in [`Activation`].
 pub(super) fn push_activation(
     conn: &Connection,
     record: &ModuleRecord,

@@ -58,7 +58,8 @@ impl Core {
         }
     }
 
-    /// The module, if the machine has it, but this host has lost both its bytes and its compiled form.
+    /// Returns the digest if the machine has this module, but this host has lost both its bytes and its compiled form,
+    /// and must fetch it. Otherwise `None`.
     pub(crate) fn lost(&self, digest: &[u8]) -> Result<Option<Digest>, MachineFault> {
         let (Ok(digest), Some(modules)) = (Digest::try_from(digest), &self.options().modules) else { return Ok(None) };
         if module(self.conn()?, &digest)?.is_none() {
@@ -103,6 +104,7 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
     if count(conn, "_telegraft_modules")? >= MODULES_MAX {
         return Err(Cause::TooManyModules { max: MODULES_MAX }.into());
     }
+    // The cluster stores the module's bytes, so this one entry completes the module without carrying them.
     if chunk.stored {
         drop_upload(conn, &digest)?;
         complete(conn, &digest, chunk, at)?;
@@ -112,8 +114,9 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
     if len == 0 {
         return Err(Cause::UploadEmptyPart.into());
     }
-    let upload = upload(conn, &digest)?;
+    let upload = read_upload(conn, &digest)?;
     let received = match upload {
+        // A chunk at offset 0 starts the upload over. Any other one must continue exactly where the upload stands.
         _ if chunk.offset == 0 => {
             if upload.is_some() {
                 drop_upload(conn, &digest)?;
@@ -121,8 +124,8 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
             make_room(conn)?;
             0
         }
-        Some((size, received)) if chunk.offset == received && chunk.size == size => received,
-        Some((size, received)) => {
+        Some(Upload { size, received }) if chunk.offset == received && chunk.size == size => received,
+        Some(Upload { size, received }) => {
             let digest = digest.to_string();
             let offset = chunk.offset;
             let said = chunk.size;
@@ -176,11 +179,22 @@ fn count(conn: &Connection, table: &str) -> Result<u64, MachineFault> {
     sql("the modules", || conn.query_row(&select, [], |row| row.get(0))).map(i64::unsigned_abs)
 }
 
-/// The size of a module that is being uploaded, and how many of its bytes have arrived.
-fn upload(conn: &Connection, digest: &Digest) -> Result<Option<(u64, u64)>, MachineFault> {
+/// An unfinished upload.
+#[derive(Clone, Copy)]
+struct Upload {
+    /// The size of the whole module, in bytes.
+    size: u64,
+    /// How many of those bytes have arrived.
+    received: u64,
+}
+
+/// The unfinished upload of a module; `None` if there is none.
+fn read_upload(conn: &Connection, digest: &Digest) -> Result<Option<Upload>, MachineFault> {
     sql("an upload", || {
         conn.prepare_cached("SELECT size, received FROM _telegraft_uploads WHERE digest = ?1")?
-            .query_row([digest.0.as_slice()], |row| Ok((row.get::<_, i64>(0)? as u64, row.get::<_, i64>(1)? as u64)))
+            .query_row([digest.0.as_slice()], |row| {
+                Ok(Upload { size: row.get::<_, i64>(0)? as u64, received: row.get::<_, i64>(1)? as u64 })
+            })
             .optional()
     })
 }
@@ -227,6 +241,7 @@ fn make_room(conn: &Connection) -> Result<(), Ended> {
     waiting.iter().take(excess).try_for_each(|digest| drop_upload(conn, digest))
 }
 
+/// Removes an unfinished upload with its chunks.
 fn drop_upload(conn: &Connection, digest: &Digest) -> Result<(), Ended> {
     sql("an upload", || {
         conn.prepare_cached("DELETE FROM _telegraft_uploads WHERE digest = ?1")?.execute([digest.0.as_slice()])?;
@@ -235,6 +250,7 @@ fn drop_upload(conn: &Connection, digest: &Digest) -> Result<(), Ended> {
     Ok(())
 }
 
+/// Calls `on` with each stored chunk of a module, in their order.
 fn each_chunk(conn: &Connection, digest: &Digest, mut on: impl FnMut(&[u8])) -> Result<(), MachineFault> {
     sql("a module's chunks", || {
         let mut statement =
@@ -261,7 +277,9 @@ pub(crate) fn bytes(
 ) -> Result<Vec<u8>, MachineFault> {
     let mut bytes = Vec::new();
     each_chunk(conn, digest, |data| bytes.extend_from_slice(data))?;
-    if let Some(shared) = shared.filter(|_| bytes.is_empty()) {
+    if bytes.is_empty()
+        && let Some(shared) = shared
+    {
         bytes = shared.bytes(digest)?;
     }
     if Digest::of(&bytes) == *digest {

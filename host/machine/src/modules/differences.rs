@@ -1,5 +1,5 @@
-//! Makes a table equal to that of a kept state, and writes only the rows that differ. It reads all rows of both: replicas have
-//! the same rows, but not the same pages, so pages must decide nothing.
+//! Makes a table equal to that of a kept state, and writes only the rows that differ. It reads all rows of both:
+//! replicas have the same rows, but not the same pages, so pages must decide nothing.
 //!
 //! Foreign keys must be off, and the table must have no triggers.
 
@@ -11,7 +11,7 @@ use rusqlite::{
 use telegraft_sqlite::{is_guests, is_without_rowid, quote};
 
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
-/// For a moment, the name of the first stored value after the kept columns.
+/// A temporary name for the first value that a row stores beyond the columns of the kept definition.
 const SURPLUS: &str = "_telegraft_surplus";
 
 fn names(conn: &Connection, select: &str, table: &str) -> rusqlite::Result<Vec<String>> {
@@ -29,47 +29,59 @@ fn rowid_name(conn: &Connection, table: &str) -> rusqlite::Result<Option<&'stati
     Ok(ROWID_NAMES.into_iter().find(|rowid| has_ids && !all.iter().any(|name| name.eq_ignore_ascii_case(rowid))))
 }
 
-/// The quoted columns that make up a row, after its row id if SQL can name that. An alias of the row id gets the same value.
+/// The quoted columns that make up a row, after its row id if SQL can name that. An alias of the row id gets the same
+/// value.
 pub(super) fn written_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let columns = names(conn, "SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table)?;
     let rowid = rowid_name(conn, table)?.map(quote);
     Ok(rowid.into_iter().chain(columns.iter().map(|name| quote(name))).collect())
 }
 
-/// A table that need not be dropped.
+/// A table that a rollback restores in place, by writing only the rows that differ, instead of dropping and refilling
+/// it.
 pub(super) struct Staying<'a> {
     pub name: &'a str,
     /// Its definition in the kept state.
     sql: &'a str,
-    /// If columns were added since: that definition with [`SURPLUS`], whose default is its place here.
+    /// Empty unless columns were added since the state was kept. Otherwise two definitions, each the kept one plus the
+    /// column [`SURPLUS`]: the first with the default 0, the second with the default 1. See [`Self::restore`].
     probes: Vec<String>,
 }
 
 impl<'a> Staying<'a> {
-    /// Compares a table's definition `sql` in the kept state with the one that it has `now`. Returns `None` if they differ by more
-    /// than added columns, or if SQL cannot name its rows.
-    pub(super) fn of(kept: &Connection, name: &'a str, sql: &'a str, now: &str) -> rusqlite::Result<Option<Self>> {
+    /// Compares a table's definition `sql` in the kept state with the one that it has `current_sql`. Returns `None` if
+    /// they differ by more than added columns, or if SQL cannot name its rows.
+    pub(super) fn of(
+        kept: &Connection,
+        name: &'a str,
+        sql: &'a str,
+        current_sql: &str,
+    ) -> rusqlite::Result<Option<Self>> {
         if rowid_name(kept, name)?.is_none() && !is_without_rowid(kept, name)? {
             return Ok(None);
         }
         let table = Staying { name, sql, probes: Vec::new() };
-        if sql == now {
+        if sql == current_sql {
             return Ok(Some(table));
         }
-        match table.with_probes(now, all_columns(kept, name)?.len()) {
+        match table.with_probes(current_sql, all_columns(kept, name)?.len()) {
             Err(error) if is_refusal(&error) => Ok(None),
-            found => found,
+            result => result,
         }
     }
 
-    /// Lets SQLite judge, on an empty table: dropping all but the first `columns` must give the kept definition. It drops no key.
-    fn with_probes(mut self, now: &str, columns: usize) -> rusqlite::Result<Option<Self>> {
+    /// Checks that the definition `current_sql` is the kept one with added columns, and if so, builds the `probes`.
+    /// Returns `None` if it is not.
+    ///
+    /// SQLite decides, on an empty table in memory: dropping all but the first `kept_columns` must give exactly the
+    /// kept definition. SQLite refuses to drop a column of a key, so a changed key fails this test.
+    fn with_probes(mut self, current_sql: &str, kept_columns: usize) -> rusqlite::Result<Option<Self>> {
         let empty = Connection::open_in_memory()?;
-        empty.execute_batch(now)?;
+        empty.execute_batch(current_sql)?;
         let table = self.name;
         let alter = |how: String| empty.execute_batch(&format!("ALTER TABLE {} {how}", quote(table)));
         let definition = || names(&empty, "SELECT sql FROM sqlite_schema WHERE name = ?1", table);
-        for added in all_columns(&empty, table)?.iter().skip(columns).rev() {
+        for added in all_columns(&empty, table)?.iter().skip(kept_columns).rev() {
             // An index may use such a word, which means something else without the column.
             if ROWID_NAMES.iter().chain(&["true", "false"]).any(|word| word.eq_ignore_ascii_case(added)) {
                 return Ok(None);
@@ -94,8 +106,10 @@ impl<'a> Staying<'a> {
             let update = "UPDATE sqlite_schema SET sql = ?1 WHERE type = 'table' AND name = ?2";
             edit_schema(conn, || conn.execute(update, [sql, self.name]).map(drop))
         };
-        // DROP COLUMN would rewrite all rows. Only those must go that store a value for an added column, because the next such
-        // column would show it. The others show the default, whichever that is.
+        // Added columns are removed by editing the definition, because DROP COLUMN would rewrite all rows. But a row
+        // that stores a value for an added column must go, or a column that is added later would show that value. A row
+        // without such a value shows the probe column's default, whichever that is. A stored value cannot equal both 0
+        // and 1, so the two probes find every such row. The rows are inserted again below.
         for (default, probe) in self.probes.iter().enumerate() {
             define(probe)?;
             conn.execute_batch(&format!("DELETE FROM {table} WHERE {SURPLUS} IS NOT {default}"))?;
@@ -107,8 +121,8 @@ impl<'a> Staying<'a> {
         let key = self.key(kept, &columns)?;
         let list = columns.join(", ");
         let all = format!("SELECT {list} FROM {table} NOT INDEXED");
-        // All deletions come first, so that no restored row meets its unique value in another one. A query's current row may be
-        // deleted (<https://www.sqlite.org/isolation.html>).
+        // All deletions come first, so that no restored row meets its unique value in another one. A query's current
+        // row may be deleted (<https://www.sqlite.org/isolation.html>).
         let mut find = kept.prepare(&format!("SELECT {list} FROM {table} WHERE {key}"))?;
         let mut delete = conn.prepare(&format!("DELETE FROM {table} WHERE {key}"))?;
         for_each_row(conn, &all, |row| {
@@ -143,7 +157,7 @@ impl<'a> Staying<'a> {
     }
 }
 
-/// Whether the statement is the cause, which is then the same on every replica.
+/// Whether the statement itself is the cause of the error, so that every replica gets the same one.
 fn is_refusal(error: &rusqlite::Error) -> bool {
     matches!(error, rusqlite::Error::SqlInputError { .. }) || error.sqlite_error_code().is_some_and(is_guests)
 }
@@ -156,11 +170,13 @@ pub(super) fn edit_schema(conn: &Connection, edit: impl FnOnce() -> rusqlite::Re
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     // A failure may have ended the transaction, so nothing is written after one.
     edited.and(reset)?;
-    // Only after DDL do other connections read the schema again, and this one if the entry is undone.
+    // Only real DDL makes other connections read the schema again, and this connection too if the entry is undone. So a
+    // view is created and dropped.
     conn.execute_batch("CREATE VIEW _telegraft_once AS SELECT 1; DROP VIEW _telegraft_once")
 }
 
-/// Unlike SQL, this tells 1 from 1.0, and 0.0 from -0.0.
+/// Whether the first `columns` values of two rows are identical. Unlike SQL's `=`, this tells 1 from 1.0, and 0.0 from
+/// -0.0.
 fn are_same(one: &Row<'_>, other: &Row<'_>, columns: usize) -> rusqlite::Result<bool> {
     for column in 0..columns {
         let is_same = match (one.get_ref(column)?, other.get_ref(column)?) {
@@ -187,6 +203,7 @@ pub(super) fn for_each_row(
     Ok(())
 }
 
+/// Binds the first values of `row` to the parameters of `statement`.
 fn bind(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
     for column in 0..statement.parameter_count() {
         statement.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;

@@ -1,8 +1,8 @@
 //! Returns to a kept state: the database from before a module with another schema version was activated.
 //!
-//! Which activations have a kept state is replicated, and each host's [keeper](crate::state::keeper) stores them. A rollback
-//! restores the guest's tables, views, indexes and triggers, and the schema versions of all module names, which describe these
-//! tables, and the alarms. It removes the events. The host's other tables stay unchanged.
+//! Which activations have a kept state is replicated, and each host's [keeper](crate::state::keeper) stores them. A
+//! rollback restores the guest's tables, views, indexes and triggers, and the schema versions of all module names,
+//! which describe these tables, and the alarms. It removes the events. The host's other tables stay unchanged.
 
 use std::path::Path;
 
@@ -16,8 +16,8 @@ use super::differences::{Staying, edit_schema, execute, for_each_row, written_co
 pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
 
 /// Replaces the guest's tables in `conn`, and the schema versions of all module names, by those of the file `from`, in
-/// the open transaction. Foreign keys must be off. If it `compares`, tables and indexes stay where they can, and only
-/// their [differences](super::differences) are written.
+/// the open transaction. Foreign keys must be off. With `compares`, tables and indexes stay in place where they can,
+/// and only their [differences](super::differences) are written.
 ///
 /// If a table's rows cannot be written again (a generated column cannot be computed), the cause is the guest's schema,
 /// the same on every replica, so it is a rejection.
@@ -31,15 +31,17 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
         let kept = Connection::open_with_flags(from, flags)?;
         // Otherwise each lookup would lock the file.
         kept.execute_batch("BEGIN")?;
-        let (objects, present) = (objects(&kept)?, objects(conn)?);
-        let staying = if compares { staying_tables(&kept, &objects, &present)? } else { Vec::new() };
+        let kept_objects = objects(&kept)?;
+        let present = objects(conn)?;
+        let staying = if compares { staying_tables(&kept, &kept_objects, &present)? } else { Vec::new() };
+        // A table that is restored in place stays, with those of its indexes that are the same in both states.
         let stays = |object: &Object| {
-            let is_same_index = || object.kind == "index" && objects.contains(object) && present.contains(object);
+            let is_same_index = || object.kind == "index" && kept_objects.contains(object) && present.contains(object);
             staying.iter().any(|table| table.name == object.table) && (object.kind == "table" || is_same_index())
         };
         drop_all(conn, &Vec::from_iter(present.iter().filter(|object| !stays(object))))?;
         staying.iter().try_for_each(|table| table.restore(&kept, conn))?;
-        for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table" && !stays(object)) {
+        for Object { name, sql, .. } in kept_objects.iter().filter(|object| object.kind == "table" && !stays(object)) {
             conn.execute_batch(sql)?;
             copy_rows(&kept, conn, name)?;
         }
@@ -54,17 +56,18 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
         )?;
         // Create indexes, views and triggers after the rows: this is faster, and no trigger acts on restored rows.
         for kind in ["index", "view", "trigger"] {
-            for Object { sql, .. } in objects.iter().filter(|object| object.kind == kind && !stays(object)) {
+            for Object { sql, .. } in kept_objects.iter().filter(|object| object.kind == kind && !stays(object)) {
                 conn.execute_batch(sql)?;
             }
         }
-        if compares { edit_schema(conn, || put_in_order(conn, &objects)) } else { Ok(()) }
+        if compares { edit_schema(conn, || put_in_order(conn, &kept_objects)) } else { Ok(()) }
     };
-    let done = put_back();
-    let again = conn
+    let restored = put_back();
+    // The connection's settings are reset even if the restore has failed.
+    let settings_reset = conn
         .pragma_update(None, "ignore_check_constraints", false)
         .and_then(|()| conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_MAX));
-    match done.and(again.map(drop)) {
+    match restored.and(settings_reset.map(drop)) {
         Ok(()) => Ok(()),
         Err(error) if error.sqlite_error_code().is_some_and(is_guests) => {
             Err(Cause::KeptStateRefused { details: error.to_string() }.into())
@@ -110,7 +113,8 @@ fn staying_tables<'a>(
     Ok(staying)
 }
 
-/// Gives the definitions the order of `objects`. It decides between equally good indexes, and which foreign key acts first.
+/// Gives the rows of `sqlite_schema` the order of `objects`. That order affects results: it decides between equally
+/// good indexes, and which foreign key acts first.
 fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
     // A table is followed by the indexes of its constraints.
     let mut select = conn.prepare(
@@ -126,6 +130,7 @@ fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
     Ok(())
 }
 
+/// Drops these objects, and clears the counters of AUTOINCREMENT.
 fn drop_all(conn: &Connection, objects: &[&Object]) -> rusqlite::Result<()> {
     // Drop triggers and views first: they may name tables. An index may be gone with its table.
     for kind in ["trigger", "view", "table", "index"] {
@@ -143,6 +148,7 @@ pub(crate) fn has_sequences(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence')", [], |row| row.get(0))
 }
 
+/// Replaces the counters of AUTOINCREMENT in `to` by those in `from`, if that has any.
 pub(crate) fn copy_sequences(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
     if !has_sequences(from)? {
         return Ok(());
@@ -170,6 +176,7 @@ pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusq
     )
 }
 
+/// Runs the statement `insert` in `to` for each row of the query `select` in `from`.
 fn copy_all(from: &Connection, to: &Connection, select: &str, insert: &str) -> rusqlite::Result<()> {
     let mut insert = to.prepare(insert)?;
     for_each_row(from, select, |row| execute(&mut insert, row))

@@ -2,8 +2,8 @@
 //! of a rollback. Only the replicated state decides which these are, so operators who remove modules at the same time,
 //! through different hosts, cannot remove one that is needed.
 //!
-//! An activation removes those of them that are *obsolete*: not among the modules that were activated last, which somebody may
-//! want again after a rollback, and not uploaded since their last activation.
+//! An activation removes those of them that are *obsolete*: not among the modules that were activated last, which
+//! somebody may want again after a rollback, and not uploaded since their last activation.
 //!
 //! The cluster keeps the bytes until no log has an entry from before the removal, so that entries can be applied again.
 
@@ -38,7 +38,8 @@ const MODULES_MAX: usize = 256;
 /// Maximum number of modules that the line in the history names.
 const NAMED_MAX: usize = 4;
 
-/// Number of modules that are not obsolete because they were activated last, besides the new one. As many as there are rollbacks.
+/// Number of modules that are not obsolete because they were activated last, besides the new one. As many as there are
+/// rollbacks.
 const RECENT_KEPT: usize = 31;
 
 /// Maximum number of modules that one activation removes: its line in the history must have room for all digests.
@@ -56,28 +57,29 @@ impl Core {
     /// Removes one module, or all that are not needed.
     pub(crate) fn remove(&self, batch: &mut Batch, remove: &Remove) -> Result<Bytes, Ended> {
         let conn = self.conn()?;
-        let found = if remove.digest.is_empty() { unneeded(conn, remove)? } else { one(conn, &remove.digest)? };
-        let found = found.for_one_entry();
-        if found.rollbacks > 0 {
-            activations::give_up_oldest(conn, found.rollbacks)?;
+        let plan = if remove.digest.is_empty() { unneeded(conn, remove)? } else { one(conn, &remove.digest)? };
+        let plan = plan.for_one_entry();
+        if plan.rollbacks > 0 {
+            activations::give_up_oldest(conn, plan.rollbacks)?;
             batch.leave_kept_states();
         }
-        for module in &found.modules {
+        for module in &plan.modules {
             catalog::remove(conn, &module.digest)?;
             batch.remove_module(module.digest);
         }
-        if found.rollbacks > 0 || !found.modules.is_empty() {
-            let only = if let [module] = found.modules.as_slice() { Some(module) } else { None };
-            history::add(conn, batch.meta(), Happened::ModulesRemoved, only, found.detail())?;
+        if plan.rollbacks > 0 || !plan.modules.is_empty() {
+            let only = if let [module] = plan.modules.as_slice() { Some(module) } else { None };
+            history::add(conn, batch.meta(), Happened::ModulesRemoved, only, plan.detail())?;
         }
-        Ok(found.answer().encode_to_vec().into())
+        Ok(plan.answer().encode_to_vec().into())
     }
 
-    /// Removes the obsolete modules for an activation that is on the stack, if it asks for that. Returns the text of its line in
-    /// the history: `said`, and their digests, from which hosts learn which files a log needs.
-    pub(super) fn remove_obsolete(&self, activate: &Activate, said: String) -> Result<Detail, MachineFault> {
+    /// Removes the obsolete modules, if the activation asks for that. The activation must be on the stack already.
+    /// Returns the text of its line in the history: `summary`, followed by the digests of the removed modules, from
+    /// which hosts learn which modules a log still needs.
+    pub(super) fn remove_obsolete(&self, activate: &Activate, summary: String) -> Result<Detail, MachineFault> {
         let conn = self.conn()?;
-        let mut parts = vec![words(said)];
+        let mut parts = vec![words(summary)];
         if !activate.prunes {
             return Ok(Detail(parts));
         }
@@ -87,18 +89,19 @@ impl Core {
         others.retain(|module| module.digest.0 != *activate.digest);
         others.sort_by_key(|module| Reverse(module.activated_index));
         let recent_from = others.get(RECENT_KEPT - 1).map_or(0, |module| module.activated_index);
-        let mut found = unneeded(conn, &Remove::default())?;
-        found.modules.retain(|module| (module.uploaded_index..recent_from).contains(&module.activated_index));
-        for module in found.for_one_entry().modules.iter().take(OBSOLETE_MAX) {
+        let mut plan = unneeded(conn, &Remove::default())?;
+        // Obsolete means: activated after its last upload, and before the recent ones.
+        plan.modules.retain(|module| (module.uploaded_index..recent_from).contains(&module.activated_index));
+        for module in plan.for_one_entry().modules.iter().take(OBSOLETE_MAX) {
             catalog::remove(conn, &module.digest)?;
-            let before = if parts.len() == 1 { "; removed " } else { ", " };
-            parts.extend([words(before), Part::Digest(module.digest.to_string())]);
+            let separator = if parts.len() == 1 { "; removed " } else { ", " };
+            parts.extend([words(separator), Part::Digest(module.digest.to_string())]);
         }
         Ok(Detail(parts))
     }
 }
 
-/// Checks that one module can be removed.
+/// Plans the removal of one module. Rejects it if the module is unknown or active, or if a rollback could return to it.
 fn one(conn: &Connection, digest: &[u8]) -> Result<Unneeded, Ended> {
     let digest = Digest::try_from(digest).map_err(|_| Cause::BadModuleDigest)?;
     let Some(module) = catalog::module(conn, &digest)? else {

@@ -17,18 +17,20 @@ use crate::{
 };
 
 impl Core {
-    /// Replaces the `current` module by `target`, whose name has the schema version `last` in the data: its own, or a higher
-    /// one. The reply is that of a rollback.
+    /// Replaces the `current` module by `target`. `data_schema` is the schema version that the data has for `target`'s
+    /// name: either `target`'s own, or a higher one, from which `current` must be able to downgrade. The reply is that
+    /// of a rollback.
     pub(super) fn return_to(
         &mut self,
         batch: &mut Batch,
         activate: &Activate,
-        (current, target): (&ActiveModule, ActiveModule),
-        last: u32,
+        current: &ActiveModule,
+        target: ActiveModule,
+        data_schema: u32,
     ) -> Result<Bytes, Ended> {
         let record = &target.record;
         let index = target.record.activated_index;
-        let data = if last == record.schema {
+        let data = if data_schema == record.schema {
             "unchanged"
         } else if current.record.name == record.name && current.prepared.downgrades() {
             let limits = batch.limits();
@@ -39,14 +41,14 @@ impl Core {
             "downgraded"
         } else {
             let active = current.label.to_string();
-            return Err(Cause::ReturnNoDowngrade { from: record.schema, to: last, active }.into());
+            return Err(Cause::ReturnNoDowngrade { from: record.schema, to: data_schema, active }.into());
         };
         let conn = self.conn()?;
         if activations::undo_later_than(conn, record)? {
             activations::set_newest_reuse(conn, record.reuse)?;
         } else {
             let meta = batch.meta();
-            activations::push_activation(conn, record, Some(last), false, meta.data_bytes, meta.commands)?;
+            activations::push_activation(conn, record, Some(data_schema), false, meta.data_bytes, meta.commands)?;
         }
         let from_digest = current.record.digest.to_string();
         let from = Part::Digest(from_digest.clone());

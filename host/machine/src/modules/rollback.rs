@@ -50,16 +50,16 @@ impl Core {
         let engine = if rollback.engine.is_empty() { &self.options().engine } else { &rollback.engine }.to_owned();
         let limits = batch.limits();
         let active = self.ready(index, &rollback.digest, below.reuse, engine, limits)?;
-        let lost = batch.meta().commands.saturating_sub(top.commands);
+        let writes_since_activation = batch.meta().commands.saturating_sub(top.commands);
         let schema = catalog::schema_version(self.conn()?, &active.record.name)?;
         let (data, commands_lost) = if rollback.way() == Way::KeptState {
             self.put_back(batch, &top, rollback.compares)?;
-            ("kept-state", lost)
+            ("kept-state", writes_since_activation)
         } else if schema == Some(active.record.schema) {
             ("unchanged", 0)
         } else {
             let limits = if rollback.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
-            self.downgrade(batch, &current, (&active.record, &limits), &top, lost)?;
+            self.downgrade(batch, &current, &active.record, &limits, &top)?;
             ("downgraded", 0)
         };
         let conn = self.conn()?;
@@ -84,7 +84,8 @@ impl Core {
         Ok(reply.encode_to_vec().into())
     }
 
-    /// The target of a rollback, or why the rollback is refused whatever its target.
+    /// Checks a rollback against the state `now`, and returns the two activations that it concerns. The module to
+    /// return to is not loaded or checked yet.
     pub(crate) fn rollback_target(&self, now: &Volatile, rollback: &Rollback) -> Result<Target, Ended> {
         let Some(current) = now.active.clone() else {
             return Err(Cause::RollbackNoModule.into());
@@ -109,37 +110,41 @@ impl Core {
         Ok(Target { current, top, below })
     }
 
-    /// Lets the current module migrate the data to the schema version of the previous one.
+    /// Lets the `current` module migrate the data to the schema version of the module `to`. If it cannot, the rejection
+    /// says whether the state kept at `top`, the activation that is undone, offers another way, and at what cost.
     fn downgrade(
         &mut self,
         batch: &Batch,
         current: &ActiveModule,
-        (to, limits): (&ModuleRecord, &Limits),
+        to: &ModuleRecord,
+        limits: &Limits,
         top: &Activation,
-        lost: u64,
     ) -> Result<(), Ended> {
         if current.record.name != to.name || !current.prepared.downgrades() {
+            // The rejection describes the activation, which went from the older schema version to the current one.
             let from = to.schema;
             let to = current.record.schema;
             let at = top.at;
             let active = current.label.to_string();
-            return Err(match top.kept {
-                true => Cause::RollbackDiscards { from, to, at, active, commands: lost },
-                false => Cause::RollbackNoDowngrade { from, to, at, active },
-            }
-            .into());
+            let cause = if top.kept {
+                let commands = batch.meta().commands.saturating_sub(top.commands);
+                Cause::RollbackDiscards { from, to, at, active, commands }
+            } else {
+                Cause::RollbackNoDowngrade { from, to, at, active }
+            };
+            return Err(cause.into());
         }
         let answer = self.ask_fresh(batch, current, limits, &Ask::Downgrade { to_schema: to.schema });
         answer.map_err(|ended| within(ended, Migration::Downgrade, &current.label))?;
         Ok(catalog::set_schema_version(self.conn()?, &to.name, to.schema)?)
     }
 
-    /// Restores the state kept at the newest activation: the guest's data, alarms, calls and files, the marks of imports, and all
-    /// schema versions.
+    /// Restores the state kept at the newest activation: the guest's data, alarms, calls and files, the marks of
+    /// imports, and all schema versions.
     fn put_back(&mut self, batch: &mut Batch, top: &Activation, compares: bool) -> Result<(), Ended> {
         let opened = self.keeper().open(self.keeper().image(top.at)?)?;
         let database = self.database_mut()?;
-        // Call this even after an error: the tables may have been replaced for a moment.
+        // This is called before the restore too, so that it has happened if the restore fails halfway.
         database.schema_replaced();
         kept::put_back(database.host(), opened.path(), compares)?;
         database.schema_replaced();
@@ -150,15 +155,18 @@ impl Core {
         receipts::put_back(self.conn()?, kept.host())?;
         let file_bytes = batch.now().files.grown_since(&FileTotals::read(kept.host())?);
         kept.close()?;
-        // Their totals are read again at the end of every rollback.
+        // The totals of files are not updated here, because they are read again at the end of every rollback.
         if batch.now().files.has_tables {
             files::put_back(self.conn()?, top.at, batch.entry())?;
         }
-        // They tell of writes that are discarded, and a subscription that resumed would follow the topics of that state.
+        // All events are removed. They tell of writes that are now discarded, and a subscription that resumed would
+        // follow the topics of the discarded state.
         let index = batch.meta().applied;
         batch.live_mut().clear_events(self.conn()?, index)?;
         self.announce_gap(index);
         self.announce_call(batch, CallChange::Replaced);
+        // The data has the size of the kept state, except for what a rollback does not undo: the outcomes that are
+        // stored for other machines, and the rows of files.
         batch.replace_data(top.data_bytes.saturating_add_signed(received_bytes.saturating_add(file_bytes)));
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! The steps of rollouts: activations and rollbacks that are safe to repeat, and harmless if they come late.
 //!
-//! The machine has a row for each recent rollout that has reached it. The highest turn of these rows is a fence: a driver that
-//! was deposed cannot undo what a rollback or a later rollout has done. A row also names the rollout's activation, so that
-//! exactly this one is rolled back, whether the directory has learned of it or not.
+//! The machine has a row for each recent rollout that has reached it. The highest turn of these rows is a fence: a
+//! driver that was deposed cannot undo what a rollback or a later rollout has done. A row also names the rollout's
+//! activation, so that exactly this one is rolled back, whether the directory has learned of it or not.
 //!
 //! One more row is a separate fence, for the settings and limits that revisions change.
 
@@ -39,11 +39,11 @@ struct Row {
 /// What a step is to do.
 #[derive(Clone, Copy)]
 enum Plan {
-    /// Nothing but answer.
+    /// Only answer with this outcome. The step is late, repeated or outdated.
     Answer(Outcome),
-    /// Only raise the fence.
+    /// Store this row, which raises the fence, and leave the active module alone.
     Note(Row),
-    /// Activate or roll back, and then note this.
+    /// Activate or roll back, and then store this row.
     Switch(Row),
 }
 
@@ -76,10 +76,11 @@ impl Core {
         Ok(answer(row.outcome, &reply))
     }
 
-    /// Refuses a revision's change that comes after a later one. Otherwise raises the fence, even if no value changes.
+    /// Rejects a revision's change of settings or limits if the machine has applied a later one. Otherwise raises the
+    /// fence of revisions to `turn`, even if no value changes.
     pub(crate) fn take_turn(&self, turn: RevisionTurn) -> Result<(), Ended> {
         let conn = self.conn()?;
-        let taken = sql("the turn of a revision", || {
+        let changed_rows = sql("the turn of a revision", || {
             if !has_rollouts_table(conn)? {
                 conn.execute_batch(ROLLOUTS_TABLE)?;
             }
@@ -89,49 +90,56 @@ impl Core {
             )?
             .execute([REVISIONS_ROW, turn.origin.cast_signed(), turn.index.cast_signed()])
         })?;
-        if taken == 0 { Err(Cause::LateStep.into()) } else { Ok(()) }
+        if changed_rows == 0 { Err(Cause::LateStep.into()) } else { Ok(()) }
     }
 
-    /// Notes that an entry was refused, if it is a step. A migration that takes longer than its driver waits is not run again.
+    /// If the refused entry is a rollout's step, records that outcome in the rollout's row. A repetition of the step
+    /// then gets the answer at once, so a migration that takes longer than its driver waits is not run again.
     pub(super) fn note_refused_step(&self, body: &Body) -> Result<(), MachineFault> {
         let Some(step) = step_of(body) else { return Ok(()) };
-        let (fence, known) = read(self.conn()?, step)?;
-        // Any entry may be skipped, also a late or a repeated one.
-        if step.turn < fence || step.turn == known.turn {
+        let (fence, stored) = read(self.conn()?, step)?;
+        // An operator may skip any entry, also a late or a repeated step. Such a step must not change the row.
+        if step.turn < fence || step.turn == stored.turn {
             return Ok(());
         }
-        write(self.conn()?, step, Row { turn: step.turn, outcome: Outcome::Refused, ..known })
+        write(self.conn()?, step, Row { turn: step.turn, outcome: Outcome::Refused, ..stored })
     }
 
+    /// Decides what a rollout's step, the entry `body` at `index`, has to do in the state `now`. Changes nothing.
     fn plan(&self, now: &Volatile, index: Index, step: &RolloutStep, body: &Body) -> Result<Plan, MachineFault> {
-        let (fence, known) = read(self.conn()?, step)?;
+        let (fence, stored) = read(self.conn()?, step)?;
         let active = now.active.as_ref().map(|active| &active.record);
         if step.turn < fence {
             return Ok(Plan::Answer(Outcome::Late));
         }
-        if step.turn == known.turn {
-            return Ok(Plan::Answer(known.outcome));
+        if step.turn == stored.turn {
+            return Ok(Plan::Answer(stored.outcome));
         }
+        // The driver has decided on this step when another activation was in effect.
         if step.activated != active.map_or(0, |record| record.activated_index) {
             return Ok(Plan::Answer(Outcome::Outdated));
         }
         let is_active = |digest: &[u8]| active.is_some_and(|record| record.digest.0 == digest);
-        // How many activations have followed the rollout's, unless that was rolled back.
-        let depth = self.activations()?.iter().position(|activation| activation.at == known.activation);
-        let row = |outcome| Row { turn: step.turn, outcome, ..known };
+        // The position of the rollout's activation on the stack: 0 if it is the newest, and `None` if the rollout has
+        // made none, or it is no longer on the stack.
+        let depth = self.activations()?.iter().position(|activation| activation.at == stored.activation);
+        let row = |outcome| Row { turn: step.turn, outcome, ..stored };
         Ok(match body {
             Body::Activate(activate) if !is_active(&activate.digest) => {
                 Plan::Switch(Row { activation: index, ..row(Outcome::Activated) })
             }
+            // The module is active already, but with another setting of reuse.
             Body::Activate(activate) if active.is_some_and(|record| record.reuse != activate.reuse) => {
                 Plan::Switch(row(Outcome::Activated))
             }
+            // This rollout has activated the module in an earlier turn.
             Body::Activate(_) if depth == Some(0) => Plan::Note(row(Outcome::Activated)),
             Body::Rollback(rollback) if depth == Some(0) || (step.of_all && is_active(&rollback.from)) => {
                 Plan::Switch(row(Outcome::RolledBack))
             }
+            // A later activation lies on top of the rollout's, and is left alone.
             Body::Rollback(_) if depth.is_some() => Plan::Note(row(Outcome::Covered)),
-            Body::Rollback(_) if known.outcome == Outcome::RolledBack => Plan::Note(row(Outcome::RolledBack)),
+            Body::Rollback(_) if stored.outcome == Outcome::RolledBack => Plan::Note(row(Outcome::RolledBack)),
             _ => Plan::Note(row(Outcome::Unchanged)),
         })
     }
@@ -169,7 +177,8 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
     })
 }
 
-/// Writes the row of a step's rollout, and removes old ones. Those of another origin are from before a recovery of the cluster.
+/// Writes the row of a step's rollout, and removes old ones. Those of another origin are from before a recovery of the
+/// cluster.
 fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineFault> {
     sql("the rollouts", || {
         if !has_rollouts_table(conn)? {

@@ -24,9 +24,9 @@ use crate::{
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
 impl MachineReader {
-    /// Sets or removes the one function that is told of changes of calls as soon as they are applied, which may be before readers
-    /// see them. It runs on the applying thread, and must neither block nor use this reader. Returns the index after which it is
-    /// told of all changes.
+    /// Sets or removes the one function that is told of changes of calls as soon as they are applied, which may be
+    /// before readers see them. It runs on the applying thread, and must neither block nor use this reader. Returns the
+    /// index after which it is told of all changes.
     pub fn listen_to_calls(&self, listener: Option<CallListener>) -> Index {
         self.published().set_call_listener(listener)
     }
@@ -37,15 +37,16 @@ impl MachineReader {
         self.published().call_totals().0
     }
 
-    /// Whether results that wait for their handlers have made the machine's data exceed its limit. Then no call should be sent.
+    /// Whether results that wait for their handlers have made the machine's data exceed its limit. Then no call should
+    /// be sent.
     #[must_use]
     pub fn lacks_room_for_results(&self) -> bool {
         let (totals, is_full) = self.published().call_totals();
         is_full && totals.results > 0
     }
 
-    /// A sender with the pending calls that readers can see. They must see the index that [`Self::listen_to_calls`] has returned.
-    /// Nobody but this sender can have sent the calls of the entries from `own_from` on.
+    /// A sender with the pending calls that readers can see. They must see the index that [`Self::listen_to_calls`] has
+    /// returned. Nobody but this sender can have sent the calls of the entries from `own_from` on.
     ///
     /// # Errors
     ///
@@ -60,7 +61,8 @@ impl MachineReader {
         })
     }
 
-    /// How far the machine's streams have come. `held` is its origin, if it is held.
+    /// How far the machine's streams have come. If the machine is held, pass its origin as `held`: the calls that it
+    /// has made since it got that origin were never sent, and do not count.
     ///
     /// # Errors
     ///
@@ -81,8 +83,8 @@ impl MachineReader {
         self.read(|database, _| exchanges_calls(database.host()))
     }
 
-    /// Reads the calls that a sender does not have at hand. Those that are no longer pending stay empty. Returns false if readers
-    /// cannot see all of their entries yet.
+    /// Reads the calls of the empty slots from the database. The slot of a call that is no longer pending stays empty.
+    /// Returns false if readers cannot see the entry of one of the calls yet.
     ///
     /// # Errors
     ///
@@ -99,8 +101,8 @@ impl MachineReader {
         })
     }
 
-    /// At most `limit` selected calls after the number `after`, without a leader's attempts. The token of the next page is the
-    /// number after which it begins.
+    /// At most `limit` selected calls after the number `after`, without a leader's attempts. The token of the next page
+    /// is the number after which it begins.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Exports: one state as a file for other programs. The file is written at the disk's speed, so that a slow client keeps no read
-//! transaction open, during which the WAL would grow.
+//! Exports: one state as a file for other programs. The file is written at the disk's speed, so that a slow client
+//! keeps no read transaction open, during which the WAL would grow.
 
 use std::{
     fs::{self, File},
@@ -51,6 +51,13 @@ pub enum Export {
     Query(String, Style),
 }
 
+/// The open file of an export, with its path for error messages.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    file: &'a File,
+    path: &'a Path,
+}
+
 impl MachineReader {
     /// Writes an export of the newest applied state to a new file. Returns `None` if it was canceled.
     ///
@@ -70,9 +77,11 @@ impl MachineReader {
             Export::Table(table, style) => {
                 // An index would change the order of the rows.
                 let sql = format!("SELECT * FROM {} NOT INDEXED", quote(table));
-                self.export_rows((&sql, table), (&file, path), *style, cancellation)
+                self.export_rows(&sql, table, Destination { file: &file, path }, *style, cancellation)
             }
-            Export::Query(sql, style) => self.export_rows((sql, ""), (&file, path), *style, cancellation),
+            Export::Query(sql, style) => {
+                self.export_rows(sql, "", Destination { file: &file, path }, *style, cancellation)
+            }
         });
         if cancellation.is_canceled() {
             return Ok(None);
@@ -82,14 +91,17 @@ impl MachineReader {
         Ok(Some(exported.map(|exported| ExportedFile { bytes, ..exported })))
     }
 
-    /// Writes the rows of a statement. If they are those of `table`, its columns' types are known.
+    /// Writes the rows of the statement `sql`. If they are the rows of a table, `table` is its name, and gives the
+    /// columns their types; otherwise it is empty.
     fn export_rows(
         &self,
-        (sql, table): (&str, &str),
-        (file, path): (&File, &Path),
+        sql: &str,
+        table: &str,
+        destination: Destination<'_>,
         style: Style,
         cancellation: &Cancellation,
     ) -> Result<Result<ExportedFile, SelectError>, MachineFault> {
+        let Destination { file, path } = destination;
         self.read(|database, meta| {
             database.see_schema()?;
             let kinds = schema::sql("a table's columns", || kinds(database.host(), table))?;
@@ -109,7 +121,8 @@ impl MachineReader {
         })
     }
 
-    /// Fills an empty file row by row. So it has neither deleted rows nor the host's tables, and no checksums in its pages.
+    /// Fills an empty file row by row. So it has neither deleted rows nor the host's tables, and no checksums in its
+    /// pages.
     fn export_database(&self, path: &Path, cancellation: &Cancellation) -> Result<ExportedFile, MachineFault> {
         let failed = |error| fault("cannot export the database", error);
         let copy = open_copy(path, cancellation.clone()).map_err(failed)?;
@@ -135,8 +148,8 @@ impl MachineReader {
     }
 }
 
-/// The `application_id` of an export whose `user_version` is the schema version of the module with this name: a `T`, and three
-/// bytes of the name's SHA-256.
+/// The `application_id` of an export whose `user_version` is the schema version of the module with this name: a `T`,
+/// and three bytes of the name's SHA-256.
 pub(crate) fn application_id(module: &str) -> i32 {
     let [first, second, third, ..] = Digest::of(module.as_bytes()).0;
     i32::from_be_bytes([b'T', first, second, third])
@@ -151,7 +164,8 @@ fn kinds(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Kind>> {
     statement.query_map([table], |row| Ok(Kind::of(&row.get::<_, String>(0)?)))?.collect()
 }
 
-/// Opens the file of an exported database, in a transaction. It has a module's SQL functions, which definitions may use.
+/// Opens the file of an exported database, in a transaction. It has a module's SQL functions, which definitions may
+/// use.
 fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Database> {
     let mut copy = Database::open_aside(path)?;
     copy.interrupt_when(cancellation)?;

@@ -28,9 +28,9 @@ pub struct OutsideWindow {
 }
 
 impl MachineReader {
-    /// Sets or removes the one function that is told of entries as soon as they are applied, which may be before readers see
-    /// them. It runs on the applying thread, and must not block. A range that does not begin where the previous one ended
-    /// follows the installation of a snapshot: [`MachineReader::events`] has the events in between.
+    /// Sets or removes the one function that is told of entries as soon as they are applied, which may be before
+    /// readers see them. It runs on the applying thread, and must not block. A range that does not begin where the
+    /// previous one ended follows the installation of a snapshot: [`MachineReader::events`] has the events in between.
     pub fn listen(&self, listener: Option<Listener>) {
         self.published().set_listener(listener);
     }
@@ -53,7 +53,8 @@ impl MachineReader {
         })
     }
 
-    /// The entry after which the window has all its events from a time on, and no earlier one; but not beyond `latest`.
+    /// The index after which a subscription must begin to get all events from `time_us` on, and no earlier ones. It is
+    /// at most `latest`, unless the window of events begins later than that.
     ///
     /// # Errors
     ///
@@ -66,8 +67,8 @@ impl MachineReader {
         })
     }
 
-    /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
-    /// Reads all events in between. Returns `None` if it is canceled.
+    /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had
+    /// there. Reads all events in between. Returns `None` if it is canceled.
     ///
     /// # Errors
     ///
@@ -116,8 +117,8 @@ impl MachineReader {
         self.published().alarm_summary()
     }
 
-    /// At most `limit` alarms after `after`, the earliest first and the parked ones last; and the index and the summary of that
-    /// state.
+    /// At most `limit` alarms after `after`, the earliest first and the parked ones last; and the index and the summary
+    /// of that state.
     ///
     /// # Errors
     ///

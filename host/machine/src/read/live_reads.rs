@@ -1,12 +1,12 @@
-//! [`LiveReads`]: keeps the results of one machine's reads current (docs/clients/live.md). It has no thread and no timer, so hosts
-//! and tests share it.
+//! [`LiveReads`]: keeps the results of one machine's reads current (docs/clients/live.md). It has no thread and no
+//! timer, so hosts and tests share it.
 //!
-//! The writer tells it the marks of changed rows before readers can see them. A *turn* takes one state of the machine, and serves
-//! the clients that wait and are behind, one after the other: it runs those of their reads whose marks have changed, and gives each
-//! client all its new results at once.
+//! The writer tells it the marks of changed rows before readers can see them. A *turn* takes one state of the machine,
+//! and serves the clients that wait and are behind, one after the other: it runs those of their reads whose marks have
+//! changed, and gives each client all its new results at once.
 //!
-//! Each client is in one of two *lanes*, by the time that its reads take. The lanes share nothing but a lock, and take their turns
-//! at the same time, so slow reads delay only each other.
+//! Each client is in one of two *lanes*, by the time that its reads take. The lanes share nothing but a lock, and take
+//! their turns at the same time, so slow reads delay only each other.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,7 @@ use telegraft_sqlite::{EVERYTHING, Mark};
 
 pub use super::live_table::LiveDigest;
 use super::{
-    live_table::{Known, Table, measure, name_of},
+    live_table::{Known, RunRecord, Table, measure, name_of},
     reader::{MachineReader, Moment},
     short::Read,
 };
@@ -35,10 +35,12 @@ use crate::state::published::ChangeListener;
 pub const LIVE_BYTES_MAX: usize = 32 << 20;
 /// Number of marks that wait for a turn, above which all reads run again instead.
 const WAITING_MAX: usize = 16_384;
-/// Time after which a turn takes no further client, so that other reads get the thread, and the next clients a newer state.
+/// Time after which a turn takes no further client, so that other reads get the thread, and the next clients a newer
+/// state.
 const SLICE: Duration = Duration::from_millis(10);
-/// Time of a client's reads together above which it moves to the slow lane, and below which it moves back.
+/// A client whose reads together take longer than this moves to the slow lane.
 const SLOW: Duration = Duration::from_millis(25);
+/// A client whose reads together take less than this moves back to the quick lane. The gap keeps it from flapping.
 const QUICK: Duration = Duration::from_millis(15);
 /// A generous estimate of the time of a SQL step, in nanoseconds.
 const STEP_NS: u64 = 200;
@@ -46,7 +48,8 @@ const STEP_NS: u64 = 200;
 /// The clients that a turn serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LiveLane {
-    /// Those whose reads are quick, or have not run yet. Canceling a turn moves the client that it serves to the other lane.
+    /// Those whose reads are quick, or have not run yet. Canceling a turn moves the client that it serves to the other
+    /// lane.
     Quick,
     /// The others.
     Slow,
@@ -66,7 +69,7 @@ pub struct LiveWork {
 pub struct LiveUpdate {
     /// The entry at which all results of the client hold.
     pub index: Index,
-    /// Each has the place of its read among those of the client.
+    /// For each changed result: the position of its read among the client's reads, its digest, and the result itself.
     pub results: Vec<(usize, LiveDigest, Outcome)>,
     /// Their size, in bytes.
     pub bytes: usize,
@@ -92,11 +95,12 @@ type Reply = Box<dyn FnOnce(Result<LiveUpdate, LiveEnd>) + Send>;
 /// The changes that a lane's table may not reflect yet.
 #[derive(Default)]
 struct Heard {
-    /// The newest entry that has each mark, and since when the mark has waited.
+    /// For each mark of changed rows: the newest entry that has it, and when the mark was first heard of.
     marks: HashMap<Mark, (Index, Instant)>,
-    /// The newest entry whose marks were dropped. A read must not run in an older state.
+    /// The newest entry whose marks are no longer held here. A read must not run in a state older than this, because no
+    /// mark would have it run again afterwards.
     dropped: Index,
-    /// Whether marks are kept. The slow lane is mostly empty.
+    /// Whether marks are kept at all. The slow lane is mostly empty, and does not listen while it is.
     is_listening: bool,
 }
 
@@ -116,7 +120,7 @@ impl Heard {
     }
 }
 
-/// The state of one turn.
+/// The state of one turn: one pass over the due clients of a lane, in one state of the machine.
 struct Turn<'t> {
     lane: LiveLane,
     clock: &'t mut dyn FnMut() -> Duration,
@@ -125,19 +129,29 @@ struct Turn<'t> {
     longest: Duration,
 }
 
+/// What one run of a read has produced.
+struct RunResult {
+    outcome: Outcome,
+    /// The marks of the rows that the read has used.
+    marks: Vec<Mark>,
+    /// The time that counts when the lane of the read's clients is chosen.
+    time: Duration,
+}
+
 impl Turn<'_> {
-    /// Runs a read. Also returns its marks, and the time with which it counts.
-    fn run(&mut self, moment: &mut Moment<'_>, read: &Read) -> Result<(Outcome, Vec<Mark>, Duration), LiveEnd> {
-        let begun = (self.clock)();
+    /// Runs a read, and measures it.
+    fn run(&mut self, moment: &mut Moment<'_>, read: &Read) -> Result<RunResult, LiveEnd> {
+        let started_at = (self.clock)();
         let (_, steps_before) = moment.shared_statements();
         let (outcome, marks) = moment.run(read).map_err(LiveEnd::Fault)?.ok_or(LiveEnd::Canceled)?;
-        let time = (self.clock)().saturating_sub(begun);
+        let time = (self.clock)().saturating_sub(started_at);
         let (shared_statements, steps) = moment.shared_statements();
-        // Another run may have paid for its slow statement, which it would have to run itself if they were in different lanes.
+        // A read is not quick merely because an earlier run has paid for a slow statement that they share. In the other
+        // lane it would have to run that statement itself, so the estimated time that it has saved counts too.
         let saved = Duration::from_nanos((steps - steps_before).saturating_mul(STEP_NS)).min(self.longest);
         self.longest = self.longest.max(time);
         self.work = LiveWork { runs: self.work.runs + 1, shared_statements };
-        Ok((outcome, marks, time.max(saved)))
+        Ok(RunResult { outcome, marks, time: time.max(saved) })
     }
 }
 
@@ -149,7 +163,7 @@ pub struct LiveReads {
     tables: Mutex<[Table<Reply>; 2]>,
     next_client: AtomicU64,
     is_untidy: AtomicBool,
-    /// Locked by a turn. One that was canceled may still run when the next one is due.
+    /// Each is held during a turn of its lane. A turn that was canceled may still be running when the next one is due.
     turns: [Mutex<()>; 2],
 }
 
@@ -165,36 +179,39 @@ impl ChangeListener for LiveReads {
 }
 
 impl MachineReader {
-    /// Sets the one listener that is told of changed rows, until it is dropped. Returns the entry after which it hears of all.
+    /// Sets the one listener that is told of changed rows, until it is dropped. Returns the entry after which it hears
+    /// of all.
     pub fn listen_to_changes(&self, listener: &Arc<impl ChangeListener + 'static>) -> Index {
         self.published().set_change_listener(Arc::downgrade(listener) as _)
     }
 }
 
 impl LiveReads {
-    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever [`Self::needed`] may have changed.
+    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever [`Self::needed`] may have
+    /// changed.
     pub fn new(reader: MachineReader, wake: impl Fn(LiveLane) + Send + Sync + 'static) -> Arc<Self> {
         let heard = [true, false].map(|is_listening| Mutex::new(Heard { is_listening, ..Heard::default() }));
         let (tables, next_client, is_untidy, turns) = Default::default();
-        let new = Arc::new(Self { reader, wake: Box::new(wake), heard, tables, next_client, is_untidy, turns });
-        let unheard = new.reader.listen_to_changes(&new);
-        for heard in &new.heard {
+        let live_reads = Arc::new(Self { reader, wake: Box::new(wake), heard, tables, next_client, is_untidy, turns });
+        let listening_after = live_reads.reader.listen_to_changes(&live_reads);
+        for heard in &live_reads.heard {
             let mut heard = heard.lock();
-            heard.dropped = heard.dropped.max(unheard);
+            heard.dropped = heard.dropped.max(listening_after);
         }
-        new
+        live_reads
     }
 
     fn table(&self, lane: LiveLane) -> MappedMutexGuard<'_, Table<Reply>> {
         MutexGuard::map(self.tables.lock(), |tables| &mut tables[lane as usize])
     }
 
-    /// Adds a client whose results must have at least this index, and returns its number. Each read comes with the digest of the
-    /// result that the client has.
+    /// Adds a client whose results must be of at least this `index`, and returns its number. Each read comes with the
+    /// digest of the result that the client already has, if any.
     pub fn add(&self, reads: Vec<(Read, Option<LiveDigest>)>, index: Index) -> u64 {
         let named: Vec<_> = reads.into_iter().map(|(read, known)| (name_of(&read), read, known)).collect();
         let id = self.next_client.fetch_add(1, Relaxed);
-        // A page comes back as a new client whenever it adds a read.
+        // A web page comes back as a new client whenever it adds a read, so it starts in the lane that its reads are
+        // known to need.
         let is_slow = self.table(LiveLane::Slow).time_of(named.iter().map(|(name, ..)| *name)) > SLOW;
         self.table(if is_slow { LiveLane::Slow } else { LiveLane::Quick }).add(id, named, index);
         id
@@ -208,7 +225,8 @@ impl LiveReads {
         self.is_untidy.store(true, Relaxed);
     }
 
-    /// Has a turn call `reply`, as soon as a result of the client differs. The first time, it does so in any case.
+    /// Asks for the client's next update: a turn calls `reply` as soon as one of the client's results differs. The
+    /// first request of a client is answered even if none differs.
     pub fn ask(&self, client: u64, reply: impl FnOnce(Result<LiveUpdate, LiveEnd>) + Send + 'static) {
         let mut tables = self.tables.lock();
         let is_slow = tables[LiveLane::Slow as usize].clients.contains_key(&client);
@@ -224,8 +242,8 @@ impl LiveReads {
         self.tables.lock().iter().map(Table::len).sum()
     }
 
-    /// Frees what no client has needed since the last call, and has links renewed. Call it about every second, and never during
-    /// [`Self::needed`].
+    /// Frees what no client has needed since the last call, and has links renewed. Call it about every second, and
+    /// never during [`Self::needed`].
     pub fn tidy(&self) {
         let period = self.link_period();
         for lane in [LiveLane::Quick, LiveLane::Slow] {
@@ -238,21 +256,25 @@ impl LiveReads {
                 self.is_untidy.fetch_or(table.tidy(), Relaxed);
             }
         }
-        // Only a turn adds runs, and it listens first.
+        // The slow lane stops keeping marks when it has no reads. That is safe between turns, because only a turn adds
+        // runs, and it turns listening on first.
         if let Some(_no_turn) = self.turns[LiveLane::Slow as usize].try_lock() {
             let reads = self.table(LiveLane::Slow).len();
             self.heard[LiveLane::Slow as usize].lock().is_listening &= reads > 0;
         }
     }
 
+    /// The present period of the links to files, which expire; `None` if the machine has no files or no linker.
     fn link_period(&self) -> Option<u64> {
         let published = self.reader.published();
-        published.linker().filter(|_| published.files().has_tables).map(|linker| linker.period())
+        let linker = published.linker()?;
+        published.files().has_tables.then(|| linker.period())
     }
 
     /// The entry that readers must see for the next turn of a lane; `None` if no client is due there.
     pub fn needed(&self, lane: LiveLane) -> Option<Index> {
-        // Otherwise the turn that runs would miss the changes that are dropped here.
+        // The changes are taken only while no turn is running. A running turn would miss those that are dropped here,
+        // for the runs that it has yet to record.
         let dropped = match self.turns[lane as usize].try_lock() {
             Some(_no_turn) => self.take_changes(lane, Index::MAX),
             None => self.heard[lane as usize].lock().dropped,
@@ -261,8 +283,9 @@ impl LiveReads {
         Some(table.clients.get(table.due.front()?).map_or(dropped, |client| client.index.max(dropped)))
     }
 
-    /// Passes the changes to a lane's table. Keeps those after the entry `index`, for the reads that are about to run there.
-    /// Returns [`Heard::dropped`].
+    /// Passes the pending changes to a lane's table, which marks the affected reads as outdated. Changes by entries
+    /// after `index` also stay pending, because the reads that are about to run in the state at `index` will not
+    /// reflect them. Returns [`Heard::dropped`].
     fn take_changes(&self, lane: LiveLane, index: Index) -> Index {
         let mut heard = self.heard[lane as usize].lock();
         let now = Instant::now();
@@ -279,12 +302,14 @@ impl LiveReads {
         let period = self.link_period();
         let mut table = self.table(lane);
         table.renew_links(period, now);
-        marks.into_iter().for_each(|(mark, change)| table.change(mark, change));
+        for (mark, (through, heard_at)) in marks {
+            table.change(mark, through, heard_at);
+        }
         dropped
     }
 
-    /// Serves the clients that are due in a lane, one after the other, for a slice of time. `clock` tells the time since any fixed
-    /// moment, and is first asked when the turn has its state.
+    /// Serves the clients that are due in a lane, one after the other, for a slice of time. `clock` tells the time
+    /// since any fixed moment, and is first asked when the turn has its state.
     ///
     /// # Errors
     ///
@@ -295,25 +320,28 @@ impl LiveReads {
         cancellation: &Cancellation,
         mut clock: impl FnMut() -> Duration,
     ) -> Result<LiveWork, MachineFault> {
-        let alone = self.turns[lane as usize].lock();
+        let turn_guard = self.turns[lane as usize].lock();
         self.heard[lane as usize].lock().is_listening = true;
         let mut turn = Turn { lane, clock: &mut clock, work: LiveWork::default(), longest: Duration::ZERO };
         let served = self.reader.at_one_moment(cancellation, |moment| {
+            // This state is older than a change whose marks are gone, so no read may run in it.
             if self.take_changes(lane, moment.index()) > moment.index() {
                 return Ok(());
             }
-            let begun = (turn.clock)();
-            // The longest run does not count, so that others get to share its statements.
+            let started_at = (turn.clock)();
+            // The turn's longest run does not count toward its time, so that further clients get to share that run's
+            // statements.
             while self.serve_next(moment, &mut turn)?
                 && !moment.is_over
                 && !cancellation.is_canceled()
-                && (turn.clock)() < begun + turn.longest + SLICE
+                && (turn.clock)() < started_at + turn.longest + SLICE
             {}
             Ok(())
         });
-        drop(alone);
+        drop(turn_guard);
         self.is_untidy.store(true, Relaxed);
-        // Its caller may be gone, and `needed` has not looked at the changes while it ran.
+        // The caller of a canceled turn may be gone, and `needed` has not looked at the changes while the turn ran. So
+        // the lane is woken again.
         if cancellation.is_canceled() {
             (self.wake)(lane);
         }
@@ -333,51 +361,75 @@ impl LiveReads {
         (self.wake)(to);
     }
 
-    /// Serves the client that has waited longest. Returns whether the turn can continue.
+    /// Serves the client that has waited longest. Returns whether the turn can continue with another client.
     fn serve_next(&self, moment: &mut Moment<'_>, turn: &mut Turn<'_>) -> Result<bool, MachineFault> {
         let lane = turn.lane;
         let mut table = self.table(lane);
         let Some(id) = table.due.pop_front() else { return Ok(false) };
         let Some(client) = table.clients.get(&id) else { return Ok(true) };
         let reads = client.reads.clone();
-        let is_early = client.index > moment.index();
+        let needs_newer_state = client.index > moment.index();
         let is_misplaced = client.is_misplaced;
+        // The table is not locked while reads run.
         drop(table);
-        let begins_late = turn.longest > SLICE;
-        let mut found = if is_early || is_misplaced { Ok(None) } else { self.differences(moment, &reads, turn) };
-        // Another client has used up its time, so it begins the next turn.
-        if begins_late && matches!(found, Err(LiveEnd::Canceled)) {
-            found = Ok(None);
-        }
-        if is_misplaced || (lane == LiveLane::Quick && matches!(found, Err(LiveEnd::Canceled))) {
+        if is_misplaced {
             self.change_lane(id, lane);
             return Ok(true);
         }
+        let begins_late = turn.longest > SLICE;
+        let update = if needs_newer_state { Ok(None) } else { self.differences(moment, &reads, turn) };
+        let update = match update {
+            // Another client has used up the turn's time. This one is not to blame, and begins the next turn.
+            Err(LiveEnd::Canceled) if begins_late => Ok(None),
+            // This client's own reads were too slow for the quick lane.
+            Err(LiveEnd::Canceled) if lane == LiveLane::Quick => {
+                self.change_lane(id, lane);
+                return Ok(true);
+            }
+            other => other,
+        };
+        self.finish_serving(lane, id, &reads, update)
+    }
 
+    /// Records what serving the client `id` has found, and replies to the client if there is news. An `update` of
+    /// `Ok(None)` puts the client back at the head of the queue, and ends the turn. Returns whether the turn can
+    /// continue.
+    fn finish_serving(
+        &self,
+        lane: LiveLane,
+        id: u64,
+        reads: &[(LiveDigest, Option<LiveDigest>)],
+        update: Result<Option<LiveUpdate>, LiveEnd>,
+    ) -> Result<bool, MachineFault> {
         let table = &mut *self.table(lane);
         let time = table.time_of(reads.iter().map(|(name, _)| *name));
-        let fault = if let Err(LiveEnd::Fault(fault)) = &found { Err(fault.clone()) } else { Ok(true) };
-        let Some(client) = table.clients.get_mut(&id) else { return fault };
-        let Some(mut found) = found.transpose() else {
+        // A fault is reported both to the client and to the caller of the turn.
+        let can_continue = if let Err(LiveEnd::Fault(fault)) = &update { Err(fault.clone()) } else { Ok(true) };
+        // The client may have been removed while its reads ran.
+        let Some(client) = table.clients.get_mut(&id) else { return can_continue };
+        let Some(mut update) = update.transpose() else {
             table.due.push_front(id);
             return Ok(false);
         };
         let mut is_news = true;
-        if let Ok(LiveUpdate { index, results, delay, .. }) = &mut found {
+        if let Ok(LiveUpdate { index, results, delay, .. }) = &mut update {
             results.iter().for_each(|(place, digest, _)| client.reads[*place].1 = Some(*digest));
-            (client.index, client.is_behind) = (*index, false);
+            client.index = *index;
+            client.is_behind = false;
             client.is_misplaced = if lane == LiveLane::Quick { time > SLOW } else { time < QUICK };
             *delay = client.since.elapsed();
             is_news = mem::take(&mut client.is_new) || !results.is_empty();
         }
-        if let Some(reply) = client.reply.take_if(|_| is_news) {
-            reply(found);
+        if is_news && let Some(reply) = client.reply.take() {
+            reply(update);
         }
         table.drop_own_results(id, reads.iter().map(|(name, _)| *name));
-        fault
+        can_continue
     }
 
-    /// The results that differ from those that a client has; `None` if they need another turn.
+    /// Finds the results that differ from those that a client has, and runs the reads for which no valid result is
+    /// cached. `reads` are as in `Client::reads`. `None` if a read is no longer in the table, because the client has
+    /// left the lane.
     fn differences(
         &self,
         moment: &mut Moment<'_>,
@@ -390,12 +442,13 @@ impl LiveReads {
             let (digest, bytes, outcome) = match compared {
                 None => return Ok(None),
                 Some(Known::Same) => continue,
-                Some(Known::Other(digest, bytes, outcome)) => (digest, bytes, outcome),
+                Some(Known::Other { digest, bytes, outcome }) => (digest, bytes, outcome),
                 Some(Known::Nothing(_)) if moment.is_over => return Err(LiveEnd::Interrupted),
                 Some(Known::Nothing(read)) => {
-                    let (outcome, marks, time) = turn.run(moment, &read)?;
+                    let RunResult { outcome, marks, time } = turn.run(moment, &read)?;
                     let (digest, bytes) = measure(&outcome);
-                    self.table(turn.lane).record(name, (update.index, marks, time), &outcome, (digest, bytes));
+                    let run = RunRecord { index: update.index, marks, time, digest, bytes };
+                    self.table(turn.lane).record(name, run, &outcome);
                     (digest, bytes, outcome)
                 }
             };

@@ -28,7 +28,7 @@ const LINGERING_BYTES_MAX: usize = 1 << 10;
 struct Shared {
     read: Arc<Read>,
     clients: BTreeSet<u64>,
-    /// `None` if it must run.
+    /// The read's newest run; `None` if the read must run.
     run: Option<Run>,
     /// Whether nothing has happened to it since the last [`Table::tidy`].
     is_idle: bool,
@@ -40,13 +40,27 @@ struct Run {
     marks: Vec<Mark>,
     time: Duration,
     digest: LiveDigest,
-    /// Kept for a moment, for the read's other clients.
+    /// The result with its size in bytes and its share of the host's memory. It is kept only for a moment, for the
+    /// read's other clients.
     outcome: Option<(Outcome, usize, Held)>,
+}
+
+/// What [`Table::record`] is told about a run of a read.
+pub(super) struct RunRecord {
+    /// The index of the state in which the read has run.
+    pub index: Index,
+    /// The marks of the rows that the read has used.
+    pub marks: Vec<Mark>,
+    pub time: Duration,
+    /// The digest of the result.
+    pub digest: LiveDigest,
+    /// The size of the result.
+    pub bytes: usize,
 }
 
 /// What a client has asked for, and what it has.
 pub(super) struct Client<R> {
-    /// Its reads, each with the digest of the result that it has.
+    /// For each of the client's reads: its [name](name_of), and the digest of the result that the client has, if any.
     pub reads: Vec<(LiveDigest, Option<LiveDigest>)>,
     /// The index that its next results must have at least.
     pub index: Index,
@@ -66,12 +80,13 @@ pub(super) struct Client<R> {
 pub(super) enum Known {
     /// It is the one that the client has.
     Same,
-    /// Its digest, its size in bytes, and itself.
-    Other(LiveDigest, usize, Outcome),
+    /// It is another one, and is cached. `bytes` is its size.
+    Other { digest: LiveDigest, bytes: usize, outcome: Outcome },
     /// The read must run.
     Nothing(Arc<Read>),
 }
 
+/// The live reads and the clients of one lane. `R` is the callback that gets a client's results.
 pub(super) struct Table<R> {
     reads: HashMap<LiveDigest, Shared>,
     /// The marks of all runs.
@@ -90,7 +105,7 @@ impl<R> Default for Table<R> {
     }
 }
 
-/// The name of a read.
+/// The digest that identifies a read: equal for the same method, request and caller, so that clients share the read.
 pub(super) fn name_of(Read { method, payload, caller }: &Read) -> LiveDigest {
     call_hash(&[method.as_bytes(), payload, &caller.as_ref().map(|caller| caller.encode_to_vec()).unwrap_or_default()])
 }
@@ -101,7 +116,7 @@ pub(super) fn measure(outcome: &Outcome) -> (LiveDigest, usize) {
         Ok(reply) => (0, Cow::Borrowed(&reply[..])),
         Err(rejection) => (1, rejection.cause.encode().into()),
     };
-    // Without instructions for it, SHA-256 took a tenth of a run.
+    // This uses BLAKE3, because SHA-256 took a tenth of a run on processors without instructions for it.
     let mut digest = LiveDigest::default();
     blake3::Hasher::new().update(&[kind]).update(&content).finalize_xof().fill(&mut digest);
     (digest, content.len())
@@ -126,12 +141,14 @@ impl<R> Table<R> {
         self.clients.insert(id, client);
     }
 
+    /// Adds the client `id` to those of a read, and adds the read if it is new.
     fn join(&mut self, id: u64, name: LiveDigest, read: Arc<Read>) {
         let new = || Shared { read, clients: BTreeSet::new(), run: None, is_idle: false };
         self.reads.entry(name).or_insert_with(new).clients.insert(id);
     }
 
-    /// Moves a client that was due to another table, where it is due. Its runs stay, because that one hears of changes by itself.
+    /// Moves a client that was due to the `other` lane's table, where it is due too. The runs of its reads are not
+    /// moved, because each table hears of changes separately, and the other one may have missed some.
     pub fn hand_over(&mut self, id: u64, other: &mut Self) {
         let Some(client) = self.clients.get(&id) else { return };
         for (name, _) in &client.reads {
@@ -174,8 +191,9 @@ impl<R> Table<R> {
         is_due
     }
 
-    /// Has the reads run again that have this mark, and have run before the entry `through`, which was applied at `since`.
-    pub fn change(&mut self, mark: Mark, (through, since): (Index, Instant)) {
+    /// Handles a change of the rows with this `mark` by entries up to `through`, which was heard of at `since`. Forgets
+    /// the runs that have used such rows in an earlier state, and makes the clients of those reads due.
+    pub fn change(&mut self, mark: Mark, through: Index, since: Instant) {
         let having = self.marks.range((mark, [0; 16])..=(mark, [u8::MAX; 16])).map(|(_, name)| *name);
         let is_older = |name: &LiveDigest| {
             self.reads.get(name).and_then(|shared| shared.run.as_ref()).is_some_and(|run| run.index < through)
@@ -184,8 +202,11 @@ impl<R> Table<R> {
             self.forget_run(name);
             for id in self.reads.get(&name).into_iter().flat_map(|shared| &shared.clients) {
                 let Some(client) = self.clients.get_mut(id).filter(|client| !client.is_behind) else { continue };
-                (client.is_behind, client.since) = (true, since);
-                self.due.extend(client.reply.is_some().then_some(*id));
+                client.is_behind = true;
+                client.since = since;
+                if client.reply.is_some() {
+                    self.due.push_back(*id);
+                }
             }
         }
     }
@@ -193,10 +214,11 @@ impl<R> Table<R> {
     /// Has the reads with links run again, if this is another period. No turn may be running them.
     pub fn renew_links(&mut self, period: Option<u64>, now: Instant) {
         if std::mem::replace(&mut self.link_period, period) != period {
-            self.change(mark_of_links(), (Index::MAX, now));
+            self.change(mark_of_links(), Index::MAX, now);
         }
     }
 
+    /// Forgets a read's cached run and its marks, so that the read must run again.
     fn forget_run(&mut self, name: LiveDigest) {
         let run = self.reads.get_mut(&name).and_then(|shared| shared.run.take());
         for mark in run.map(|run| run.marks).unwrap_or_default() {
@@ -210,20 +232,15 @@ impl<R> Table<R> {
         Some(match &shared.run {
             Some(run) if Some(run.digest) == known => Known::Same,
             Some(Run { digest, outcome: Some((outcome, bytes, _)), .. }) => {
-                Known::Other(*digest, *bytes, outcome.clone())
+                Known::Other { digest: *digest, bytes: *bytes, outcome: outcome.clone() }
             }
             _ => Known::Nothing(shared.read.clone()),
         })
     }
 
-    /// Records a run of a read.
-    pub fn record(
-        &mut self,
-        name: LiveDigest,
-        (index, marks, time): (Index, Vec<Mark>, Duration),
-        outcome: &Outcome,
-        (digest, bytes): (LiveDigest, usize),
-    ) {
+    /// Records a run of the read `name`. Its outcome is cached only if the host's memory budget has room for it.
+    pub fn record(&mut self, name: LiveDigest, run: RunRecord, outcome: &Outcome) {
+        let RunRecord { index, marks, time, digest, bytes } = run;
         self.forget_run(name);
         let Some(shared) = self.reads.get_mut(&name) else { return };
         self.marks.extend(marks.iter().map(|mark| (*mark, name)));
@@ -243,8 +260,8 @@ impl<R> Table<R> {
         }
     }
 
-    /// Drops the results, and the reads without clients, that nothing has happened to since the last call. Returns whether a further
-    /// call may drop more.
+    /// Drops the results, and the reads without clients, that nothing has happened to since the last call. Returns
+    /// whether a further call may drop more.
     pub fn tidy(&mut self) -> bool {
         let mut unused = Vec::new();
         let mut has_more = false;

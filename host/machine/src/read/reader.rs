@@ -41,6 +41,17 @@ use crate::{
 /// How long a read waits for a committed activation to be published, which normally takes a moment.
 const PUBLICATION_WAIT: Duration = Duration::from_secs(10);
 
+/// A machine's limits, and the size of its data, in one state.
+#[derive(Clone, Copy, Debug)]
+pub struct LimitsAndUsage {
+    /// The applied index of that state.
+    pub index: Index,
+    /// The limits; the defaults if none were set.
+    pub limits: Limits,
+    /// The logical size of the data, in bytes.
+    pub data_bytes: u64,
+}
+
 /// The reading half of a machine. Cheap to clone; any number of threads may use it. A bounded number of reads run at a
 /// time, and the others wait.
 #[derive(Clone)]
@@ -53,7 +64,8 @@ struct Inner {
     options: MachineOptions,
     published: Arc<Published>,
     connections: Arc<Connections>,
-    /// The writing half owns them, so they are declined when it ends.
+    /// The reads that wait for the writer. The writing half owns the queue, so waiting reads are declined when it is
+    /// dropped.
     short_reads: Weak<Mutex<ShortReads>>,
 }
 
@@ -75,8 +87,8 @@ impl MachineReader {
     }
 
     /// Offers a read to the writing half, which sees all applied entries without a commit. A later
-    /// [`answer_reads`](telegraft_ports::Machine::answer_reads) calls `answer` if the read is short, and drops it otherwise.
-    /// Dropping the read cancels it.
+    /// [`answer_reads`](telegraft_ports::Machine::answer_reads) calls `answer` if the read is short, and drops it
+    /// otherwise. Dropping the read cancels it.
     pub fn offer(&self, read: &Arc<Read>, answer: ReadAnswer) {
         if let Some(reads) = self.inner.short_reads.upgrade() {
             reads.lock().push(read, answer);
@@ -101,8 +113,8 @@ impl MachineReader {
         self.inner.published.generation()
     }
 
-    /// The lowest epoch with which a call by the machine's name may be answered. It is at least that of every state which a
-    /// finished read has seen. Cheap.
+    /// The lowest epoch with which a call by the machine's name may be answered. It is at least that of every state
+    /// which a finished read has seen. Cheap.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.inner.published.fence()
@@ -122,8 +134,8 @@ impl MachineReader {
         self.inner.published.modules()
     }
 
-    /// The newest entry that may have removed modules; 0 if there is none. Applying the log again from before it may need these
-    /// modules. Cheap.
+    /// The newest entry that may have removed modules; 0 if there is none. Applying the log again from before it may
+    /// need these modules. Cheap.
     #[must_use]
     pub fn modules_removed(&self) -> Index {
         self.inner.published.modules_removed()
@@ -140,15 +152,15 @@ impl MachineReader {
         self.read(|database, meta| state_digest::compute(database.host(), &meta).map(|digest| (meta.applied, digest)))
     }
 
-    /// The index at which the result holds, the machine's limits, and the logical bytes of its data.
+    /// The machine's limits, and how much of the limit on its data it uses.
     ///
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn limits(&self) -> Result<(Index, Limits, u64), MachineFault> {
+    pub fn limits(&self) -> Result<LimitsAndUsage, MachineFault> {
         self.read(|database, meta| {
             let limits = limits::read(database.host())?.unwrap_or(Limits::DEFAULT);
-            Ok((meta.applied, limits, meta.data_bytes))
+            Ok(LimitsAndUsage { index: meta.applied, limits, data_bytes: meta.data_bytes })
         })
     }
 
@@ -194,9 +206,9 @@ impl MachineReader {
         Ok(kept_at.is_some_and(|at| self.connections().kept_state(at).is_err()))
     }
 
-    /// The most disk space, in bytes, that this replica needs for the state that the activation of a module with this name and
-    /// schema version would keep now; 0 if it would keep none. If all data exceeds `room`, this reads what may have changed since
-    /// the last state, which is everything after a start.
+    /// The most disk space, in bytes, that this replica needs for the state that the activation of a module with this
+    /// name and schema version would keep now; 0 if it would keep none. If all data exceeds `room`, this reads what may
+    /// have changed since the last state, which is everything after a start.
     ///
     /// # Errors
     ///
@@ -251,7 +263,8 @@ impl MachineReader {
         self.inner.published.verified()
     }
 
-    /// If the machine has halted for lack of disk space: the free bytes with which it continues when it is opened again. Cheap.
+    /// If the machine has halted for lack of disk space: the free bytes with which it continues when it is opened
+    /// again. Cheap.
     #[must_use]
     pub fn needed_bytes(&self) -> Option<u64> {
         Some(self.inner.published.needed_bytes()).filter(|bytes| *bytes > 0)
@@ -294,8 +307,8 @@ impl MachineReader {
         &self.inner.connections
     }
 
-    /// Announces that the machine is about to be closed for good. A snapshot that is being taken ends, and a kept state that is
-    /// missing from now on is no damage: the machine may not have written it yet.
+    /// Announces that the machine is about to be closed for good. A snapshot that is being taken ends, and a kept state
+    /// that is missing from now on is no damage: the machine may not have written it yet.
     pub fn retire(&self) {
         *self.connections().keeper().is_retired.lock() = true;
     }
@@ -331,8 +344,8 @@ impl MachineReader {
     }
 }
 
-/// Checks that a machine with this compiler and these modules could continue with the state in the folder of a backup. Compiles
-/// its active module. Returns the feature level from which on hosts know all of its tables.
+/// Checks that a machine with this compiler and these modules could continue with the state in the folder of a backup.
+/// Compiles its active module. Returns the feature level from which on hosts know all of its tables.
 ///
 /// # Errors
 ///
@@ -342,13 +355,13 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
     load(compiler, Some(modules), &database)?;
     let conn = database.host();
     let level = schema::sql("the tables", || {
-        let is_newer =
+        let has_level_10_tables =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
         Ok(if receipts::has_deliveries(conn)? || stored_files::has_tables(conn)? {
             12
         } else if schema::has_peer_tables(conn)? || schema::has_receipts_table(conn)? {
             11
-        } else if is_newer {
+        } else if has_level_10_tables {
             10
         } else {
             0
@@ -391,12 +404,12 @@ impl Queries for MachineReader {
         };
         let _entered = inner.connections.enter();
         let answer = on_large_stack(|| inner.answer(&Ask::Query { method, payload, caller }, cancellation))?;
-        // The outcome of a canceled read depends on the moment, not on the module.
-        Ok(answer.filter(|_| !cancellation.is_canceled()))
+        // The outcome of a canceled read depends on when it was canceled, not on the module.
+        Ok(if answer.is_some() && cancellation.is_canceled() { None } else { answer })
     }
 }
 
-/// One state of a machine, in which several reads run. They share the results of equal statements.
+/// One read transaction, in which several reads run in the same state. They share the results of equal statements.
 pub(super) struct Moment<'r> {
     inner: &'r Inner,
     database: Option<Box<Database>>,
@@ -424,16 +437,19 @@ impl Moment<'_> {
     ) -> Result<Option<(Outcome, Vec<Mark>)>, MachineFault> {
         let mut database = self.database.take().ok_or_else(database_lost)?;
         // A kept instance may answer from its memory, and so hide what the result depends on.
-        self.view.instance.take().into_iter().for_each(|kept| self.inner.compiler.give_back(kept));
+        if let Some(kept) = self.view.instance.take() {
+            self.inner.compiler.give_back(kept);
+        }
         database.begin_noting();
         let read = Ask::Query { method, payload, caller: caller.as_ref() };
-        // The read may have become live before the module had this method.
+        // A method that answers a route may be called only through that route. That is checked for each run, because
+        // the read may have become live before the module had this method.
         let lacks_route = caller.as_ref().is_none_or(|caller| caller.route.is_none())
             && self.view.active.as_ref().is_some_and(|active| active.answers_route(method));
         let (database, outcome) = if lacks_route {
             (database, Err(Cause::Module { code: Code::InvalidArgument, message: route::only_by_route(method) }.into()))
         } else {
-            self.inner.outcome((database, &mut self.view), &read, self.cancellation)?
+            self.inner.outcome(database, &mut self.view, &read, self.cancellation)?
         };
         let database = self.database.insert(database);
         let marks = database.end_noting();
@@ -480,30 +496,32 @@ impl Inner {
         let Some(mut view) = view else {
             return self.connections.give_back(Taken { database, view: None, since }).map(|()| None);
         };
-        let outcome;
-        (database, outcome) = self.outcome((database, &mut view), read, cancellation)?;
+        let (database, outcome) = self.outcome(database, &mut view, read, cancellation)?;
         let index = view.meta.applied;
         self.connections.give_back(Taken { database, view: Some(view), since })?;
         Ok(Some((index, outcome)))
     }
 
-    /// Has the view's module answer a read.
+    /// Has the view's module answer a read, unless there is none, or it belongs to another engine. The guest needs to
+    /// own the connection during the call, so `database` is passed in and returned.
     fn outcome(
         &self,
-        (database, view): (Box<Database>, &mut View),
+        database: Box<Database>,
+        view: &mut View,
         read: &Ask<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
         let Some(active) = view.active.clone() else { return Ok((database, Err(Cause::NoModuleActive.into()))) };
         match other_engine(&active.record, &self.options.engine) {
             Some(rejection) => Ok((database, Err(rejection))),
-            None => self.ask(&active, (database, view), read, cancellation),
+            None => self.ask(&active, database, view, read, cancellation),
         }
     }
 
-    /// Begins a read transaction, and finds the module that is active in it; `None` if the read is canceled before that.
+    /// Begins a read transaction, and finds the module that is active in it; `None` if the read is canceled before
+    /// that.
     fn begin_view(&self, database: &mut Database, cancellation: &Cancellation) -> Result<Option<View>, MachineFault> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while !cancellation.is_canceled() {
             let meta = begin(database)?;
             database.see_schema()?;
@@ -513,7 +531,7 @@ impl Inner {
             }
             // The activation is committed but not yet published: try again.
             database.end_read()?;
-            if begun.elapsed() > PUBLICATION_WAIT {
+            if started_at.elapsed() > PUBLICATION_WAIT {
                 return Err(MachineFault::new(format!(
                     "the module activated at index {} was not published to readers",
                     meta.activated
@@ -524,12 +542,13 @@ impl Inner {
         Ok(None)
     }
 
-    /// Runs a read in the view's instance, or in a fresh one. As for an entry, a fresh one decides if the end of the read may
-    /// depend on what the instance did before.
+    /// Runs a read in the view's kept instance, or in a fresh one. If a kept instance dies or is worn, its outcome may
+    /// depend on its earlier reads, so the read runs again in a fresh instance, as an entry would.
     fn ask(
         &self,
         active: &ActiveModule,
-        (mut database, view): (Box<Database>, &mut View),
+        mut database: Box<Database>,
+        view: &mut View,
         read: &Ask<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
@@ -546,20 +565,22 @@ impl Inner {
                 Err(ended) => return Ok((database, Err(ended.rejected()?))),
             };
             database.enter_query(&active.limits.into(), &context.stamp(), cancellation);
-            let (back, answer) = guest.ask(database, context, read);
-            database = back.ok_or_else(database_lost)?;
+            let (returned, answer) = guest.ask(database, context, read);
+            database = returned.ok_or_else(database_lost)?;
             database.leave_guest();
             let outcome = match answer {
                 Ok(reply) => Ok(reply),
                 Err(ended) => Err(ended.rejected()?),
             };
             let is_sound = !guest.is_dead() && !guest.is_worn();
-            // A live read needs a fresh instance each time, and one that was kept cannot be restored.
+            // The instance of a live read is not kept. Live reads need a fresh instance each time, and an instance that
+            // was kept cannot be restored to a fresh one.
             if is_sound && active.reuse && !database.is_noting() && self.compiler.may_keep_for_reads(&mut guest) {
                 view.instance = Some(guest);
             } else {
                 self.compiler.give_back(guest);
             }
+            // A second run is pointless if the read was canceled, and impossible if the transaction has ended.
             if is_sound || !was_kept || cancellation.is_canceled() || database.host().is_autocommit() {
                 return Ok((database, outcome));
             }

@@ -8,8 +8,8 @@ use telegraft_sqlite::{Rows, SqlEnd, SqlLimits, StoreError, Value, fault, on_lar
 use super::reader::MachineReader;
 use crate::state::{limits::Limits, schema::context};
 
-/// The limits of one statement. They decide nothing that is replicated. People count and sort whole tables, so the SQL steps
-/// are more than a module's read has by default. They also limit the temporary files of a sort, to 320 MB.
+/// The limits of one statement. They decide nothing that is replicated. People count and sort whole tables, so the SQL
+/// steps are more than a module's read has by default. They also limit the temporary files of a sort, to 320 MB.
 const LIMITS: SqlLimits = SqlLimits {
     sql_steps: 10_000_000,
     rows: 100_000,
@@ -18,8 +18,8 @@ const LIMITS: SqlLimits = SqlLimits {
     database_bytes: Limits::MAX.database_bytes,
 };
 
-/// The columns of all tables, in the order in which the tables were created, and then the views. An ordinary table's columns
-/// are known without compiling SQL, and a view's are not.
+/// The columns of all tables, in the order in which the tables were created, and then the views. An ordinary table's
+/// columns are known without compiling SQL, and a view's are not.
 const COLUMNS: &str = "
 SELECT t.name, c.name, trim(c.type || iif(c.\"notnull\", ' NOT NULL', '') || iif(c.pk, ' PRIMARY KEY', ''))
 FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
@@ -55,7 +55,8 @@ pub enum SelectError {
 pub type SelectAnswer = (Index, Result<Selected, SelectError>);
 
 impl MachineReader {
-    /// Runs one statement on the newest applied state. Returns the index of that state, or `None` if the read was canceled.
+    /// Runs one statement on the newest applied state. Returns the index of that state, or `None` if the read was
+    /// canceled.
     ///
     /// # Errors
     ///
@@ -75,8 +76,8 @@ impl MachineReader {
             })
         };
         let answer = on_large_stack(run)?;
-        // The outcome of a canceled read depends on the moment, not on the statement.
-        Ok(Some(answer).filter(|_| !cancellation.is_canceled()))
+        // The outcome of a canceled read depends on when it was canceled, not on the statement.
+        Ok(if cancellation.is_canceled() { None } else { Some(answer) })
     }
 
     /// The machine's tables with their columns, and its views with their definitions, as rows.

@@ -1,6 +1,6 @@
 //! The *short reads* that wait for the writer. They see the entries of its open transaction, so they need no commit
-//! ([`crate::apply::between`] runs them). This file decides which reads are tried, and how much of the writer's time they get.
-//! Nothing here affects a result: a read that is declined runs on a read-only connection, after a commit.
+//! ([`crate::apply::between`] runs them). This file decides which reads are tried, and how much of the writer's time
+//! they get. Nothing here affects a result: a read that is declined runs on a read-only connection, after a commit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +20,8 @@ const WAITING_MAX: usize = 1_024;
 /// Maximum length of a short read's payload, in bytes.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// How long a method is not tried after one of its reads was long, and how long no read is tried after the writer was too busy.
+/// How long a method is not tried after one of its reads was long, and how long no read is tried after the writer was
+/// too busy.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of methods that are remembered as long. With more, no read is tried.
@@ -29,8 +30,9 @@ const LONG_METHODS_MAX: usize = 64;
 /// The time for reads between two batches of entries, unless the first batch took longer.
 const TURN_MIN: Duration = Duration::from_millis(1);
 
-/// The longest time for which the writer may do only one kind of work. After a longer batch, reads should not wait for the next
-/// one. After more reads than this, they should run in parallel.
+/// The longest time for which the writer may do only one kind of work. If a batch of entries takes longer, reads should
+/// not wait for the next batch. If reads exceed their share by more, they should run in parallel on read threads. In
+/// both cases, short reads are paused.
 const STRETCH_MAX: Duration = Duration::from_millis(50);
 
 /// A call of a module's read method.
@@ -55,7 +57,8 @@ pub(crate) struct ShortReads {
     /// The methods that were long, each with the time at which it is tried again.
     long: BTreeMap<String, Instant>,
     paused_until: Option<Instant>,
-    /// The time from which reads have had at most half of the writer's time.
+    /// The time at which the writer will have had as much time for entries as it has spent on reads. Each turn of reads
+    /// moves it by twice the turn's duration.
     even_at: Option<Instant>,
     /// How long the batch of entries since the last turn of reads took.
     batch: Duration,
@@ -99,8 +102,8 @@ impl ShortReads {
     }
 
     /// Records a batch of entries.
-    pub(crate) fn applied(&mut self, begun: Instant, now: Instant) {
-        self.batch = now - begun;
+    pub(crate) fn applied(&mut self, started_at: Instant, now: Instant) {
+        self.batch = now - started_at;
         if self.batch > STRETCH_MAX {
             self.pause(now);
         }
@@ -111,9 +114,9 @@ impl ShortReads {
         now + mem::take(&mut self.batch).max(TURN_MIN)
     }
 
-    /// Records a turn of reads.
-    pub(crate) fn end_turn(&mut self, begun: Instant, now: Instant) {
-        let even_at = self.even_at.map_or(begun, |even_at| even_at.max(begun)) + 2 * (now - begun);
+    /// Records a turn of reads. Pauses short reads if they have had too much more than half of the writer's time.
+    pub(crate) fn end_turn(&mut self, started_at: Instant, now: Instant) {
+        let even_at = self.even_at.map_or(started_at, |even_at| even_at.max(started_at)) + 2 * (now - started_at);
         self.even_at = Some(even_at);
         if even_at > now + STRETCH_MAX {
             self.pause(even_at);

@@ -1,5 +1,5 @@
-//! [`Subscription`]: which events a subscriber gets, and how far it has come. It does no I/O, so that hosts and the simulator
-//! share it.
+//! [`Subscription`]: which events a subscriber gets, and how far it has come. It does no I/O, so that hosts and the
+//! simulator share it.
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
@@ -66,7 +66,8 @@ pub struct Subscription {
     position: Position,
     topics: BTreeSet<String>,
     prefixes: Vec<String>,
-    /// The entry at which a module has made the selection, which then changes with that module's `follow` and `unfollow`.
+    /// The entry at which a module has made the selection, which then changes with that module's `follow` and
+    /// `unfollow`.
     selected_at: Option<Index>,
     /// The beginning of all topics of that module's method.
     scope: String,
@@ -88,7 +89,8 @@ impl Subscription {
         }
     }
 
-    /// The subscription that a module has selected for its streaming method, in a read at `index`. It begins after that entry.
+    /// The subscription that a module has selected for its streaming method, in a read at `index`. It begins after that
+    /// entry.
     #[must_use]
     pub fn of_method(method: &str, selection: TopicSelection, index: Index) -> Self {
         let within = |topic: String| format!("{method}/{topic}");
@@ -126,9 +128,9 @@ impl Subscription {
         self.topics.contains(topic) || self.prefixes.iter().any(|prefix| topic.starts_with(prefix))
     }
 
-    /// Moves to the end of an entry, and calls `deliver` for each of its events that the subscriber gets. The caller must pass
-    /// all entries in which a selected topic has an event, in their order. Those before the position are ignored. Returns whether
-    /// the selected topics have changed.
+    /// Moves to the end of an entry, and calls `deliver` for each of its events that the subscriber gets. The caller
+    /// must pass all entries in which a selected topic has an event, in their order. Those before the position are
+    /// ignored. Returns whether the selected topics have changed.
     pub fn take<'e>(&mut self, entry: &'e EntryEvents, mut deliver: impl FnMut(Position, &'e StoredEvent)) -> bool {
         if self.needs_check {
             return false;
@@ -139,8 +141,11 @@ impl Subscription {
                 _ if !self.selects(&event.topic) => {}
                 Kind::Message => deliver(position, event),
                 Kind::Unfollow if event.other == RECHECK => {
+                    // A recheck counts only if the module made the selection before this entry. A later selection
+                    // already reflects it.
                     if self.selected_at.is_some_and(|at| at < entry.index) {
-                        (self.position, self.needs_check) = (position, true);
+                        self.position = position;
+                        self.needs_check = true;
                         return true;
                     }
                 }
@@ -160,7 +165,8 @@ impl Subscription {
         }
     }
 
-    /// Whether the module has asked to select again. Then this one stays at its position, where another must take its place.
+    /// Whether the module has asked for the topics to be selected again. Then this subscription stays at its position,
+    /// and the caller must replace it by a new one from there.
     #[must_use]
     pub fn needs_check(&self) -> bool {
         self.needs_check
@@ -182,14 +188,17 @@ fn after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position
 #[derive(Debug)]
 pub struct Rewound {
     subscription: Subscription,
-    /// The method's last recheck on the way, if any of its messages come before that. No event tells how a recheck has changed
-    /// a selection. Its topic does not tell whose it has changed either, since that may be the very topic that was lost.
+    /// The position of the method's last recheck between the two positions, if any of the method's messages come before
+    /// it. The topics before that recheck are unknown, because no event says how a recheck has changed a selection. The
+    /// recheck's topic does not even say whose selection it has changed, because that may be the very topic that was
+    /// removed.
     unknown_before: Option<Position>,
 }
 
 impl Rewound {
-    /// The subscription, if its topics are known. `replaced` is the one that [needs a check](Subscription::needs_check) at
-    /// this position, unless the subscriber resumes.
+    /// Returns the subscription, if its topics at the earlier position are known. `replaced` is the subscription that
+    /// [needs a check](Subscription::needs_check) at that position, and that this one replaces; it is `None` if a
+    /// subscriber resumes.
     ///
     /// # Errors
     ///
@@ -211,8 +220,8 @@ impl Rewound {
     }
 }
 
-/// Finds the selection at an earlier position. The first change of a topic after that position tells whether the topic was
-/// selected there.
+/// Finds the selection at an earlier position. The first change of a topic after that position tells whether the topic
+/// was selected there.
 pub(crate) struct Rewind {
     subscription: Subscription,
     to: Position,
@@ -225,24 +234,25 @@ pub(crate) struct Rewind {
 }
 
 impl Rewind {
-    /// Looks at the next entry after the earlier position.
+    /// Looks at the next entry after the earlier position, and undoes its `follow` and `unfollow` events in the
+    /// selection. Entries must be passed in their order.
     pub(crate) fn see(&mut self, entry: &EntryEvents) {
         let until = self.subscription.position;
-        let now = &mut self.subscription;
+        let selection = &mut self.subscription;
         for (position, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
             match event.kind() {
-                _ if !event.topic.starts_with(&now.scope) => {}
+                _ if !event.topic.starts_with(&selection.scope) => {}
                 Kind::Message => self.has_messages = true,
                 Kind::Unfollow if event.other == RECHECK => self.recheck = Some((position, self.has_messages)),
                 Kind::Follow | Kind::Unfollow => {}
             }
-            let is_link = event.kind() != Kind::Message && event.other != RECHECK;
-            if !is_link || !now.selects(&event.topic) || !self.settled.insert(event.other.clone()) {
+            let changes_selection = event.kind() != Kind::Message && event.other != RECHECK;
+            if !changes_selection || !selection.selects(&event.topic) || !self.settled.insert(event.other.clone()) {
                 continue;
             }
             match event.kind() {
-                Kind::Follow => now.topics.remove(&event.other),
-                _ => now.topics.insert(event.other.clone()),
+                Kind::Follow => selection.topics.remove(&event.other),
+                _ => selection.topics.insert(event.other.clone()),
             };
         }
     }

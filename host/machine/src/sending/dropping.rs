@@ -37,30 +37,34 @@ pub enum DropStep {
 }
 
 impl Shipment {
-    /// The next step of a drop, by a directory that a majority has just confirmed. `holder` is an error if the sender may not drop
-    /// the name. `exists` says whether a group exists.
+    /// Decides the next step of a drop, from a directory that a majority has just confirmed. `holder` is the machine
+    /// that has the name now, if any, or an error if the sender may not drop the name. `exists` says whether a group
+    /// exists.
     pub fn drop_step(
         &self,
         holder: Result<Option<Holder>, (FailureCode, String)>,
         exists: impl Fn(u64) -> bool,
     ) -> DropStep {
         let first = self.slots.first().map_or(0, |slot| slot.id);
-        let routed = self.route.receiver;
+        let routed_group = self.route.receiver;
         let name = &self.name;
-        let may_be_sent = self.is_inherited || (routed != 0 && first <= self.sent_through);
+        let may_be_sent = self.is_inherited || (routed_group != 0 && first <= self.sent_through);
         let fail = |code: FailureCode, why: String| DropStep::End(self.ended(code.failure(why, may_be_sent)));
         let spare = |why: &str| fail(FailureCode::Aborted, format!("the machine {name} is not dropped: {why}"));
         let is_newer = |holder: Holder| holder.named_us > self.asked_us();
         match holder {
             Err((code, why)) => fail(code, why),
             _ if self.is_inherited => spare("the drop is from before a restore or a rollback of its sender"),
-            Ok(holder) if may_be_sent && !exists(routed) && holder.is_none_or(is_newer) => {
+            // An earlier attempt may have been sent, and the machine that it was meant for is gone: the drop has
+            // succeeded.
+            Ok(holder) if may_be_sent && !exists(routed_group) && holder.is_none_or(is_newer) => {
                 DropStep::End(self.dropped())
             }
             Ok(None) => fail(FailureCode::NotFound, format!("there is no machine {name}")),
             Ok(Some(holder)) if is_newer(holder) => spare("it got its name after the write that drops it"),
-            Ok(Some(holder)) if holder.group == routed => DropStep::Drop(routed),
+            Ok(Some(holder)) if holder.group == routed_group => DropStep::Drop(routed_group),
             Ok(Some(_)) if may_be_sent => spare("the drop may have been meant for an earlier machine of that name"),
+            // The group is first recorded in the sender's log, so that no repetition can drop another machine.
             Ok(Some(Holder { group: receiver, .. })) => {
                 let generation = self.route.generation + 1;
                 DropStep::Route(SetRoute { stream: self.stream, generation, receiver, first, doubted_through: 0 })

@@ -1,5 +1,5 @@
-//! The pending calls of other machines: one *lane* for each name. A lane has one shipment under way at a time, while the results
-//! of the one before may wait for their entries.
+//! The pending calls of other machines: one *lane* for each name. A lane has one shipment under way at a time, while
+//! the results of the one before may wait for their entries.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,8 +37,8 @@ struct Queued {
 }
 
 impl Queued {
-    /// Whether the call may be sent before the result of an earlier one is applied. The receiver keeps the order only within a
-    /// stream, and never sees a drop.
+    /// Whether the call may be sent before the result of an earlier one is applied. The receiver keeps the order only
+    /// within a stream, and never sees a drop.
     fn may_follow(&self, earlier: &Self) -> bool {
         self.stream == earlier.stream && !self.is_drop && !earlier.is_drop
     }
@@ -47,8 +47,9 @@ impl Queued {
 /// The pending calls of one name.
 #[derive(Debug, Default)]
 struct Lane {
-    /// Those whose results wait for their entries, and the later ones.
+    /// The calls that have a result, which waits for its entry in the sender's log. By their numbers.
     answered: BTreeMap<u64, Queued>,
+    /// The later calls, which have no result yet. By their numbers.
     waiting: BTreeMap<u64, Queued>,
     /// The newest call that any leader may have sent.
     sent_through: u64,
@@ -63,12 +64,15 @@ struct Lane {
 }
 
 impl Lane {
+    /// From when the lane can send its next shipment. `None` if it has no waiting call, has a shipment under way, or
+    /// must first wait until earlier results are applied.
     fn ready_us(&self) -> Option<u64> {
         let (_, next) = self.waiting.first_key_value()?;
         let follows = self.answered.last_key_value().is_none_or(|(_, last)| next.may_follow(last));
         (follows && self.shipping.is_none() && self.answered.len() <= SHIPMENT_CALLS_MAX).then_some(self.not_before_us)
     }
 
+    /// Moves a waiting call to the answered ones, and queues its result to be proposed.
     fn answer(&mut self, id: u64, ended: EndedCall, results: &mut Results) {
         if let Some(queued) = self.waiting.remove(&id) {
             results.push(ended, queued.has_handler);
@@ -76,7 +80,8 @@ impl Lane {
         }
     }
 
-    /// Takes a receiver's reply. Returns why it has had no effect, if so.
+    /// Records the results in a receiver's reply. Returns the receiver's reason if the reply has neither a result nor
+    /// closes the route; otherwise `None`.
     fn take_reply(&mut self, shipment: &Shipment, reply: DeliverReply, results: &mut Results) -> Option<String> {
         let has_effect = reply.closed || !reply.results.is_empty();
         self.sent_through = self.sent_through.max(shipment.slots.last().map_or(0, |slot| slot.id));
@@ -141,6 +146,7 @@ impl Lanes {
         self.names.insert(call.id, name);
     }
 
+    /// Forgets a call that is no longer pending.
     pub fn remove(&mut self, id: u64, now_us: u64) {
         let Some(name) = self.names.remove(&id) else { return };
         if let Some(lane) = self.lanes.get_mut(&name) {
@@ -149,34 +155,40 @@ impl Lanes {
         self.plan(&name, now_us);
     }
 
-    /// Takes a new route. Failures for lack of a route do not count any more, so these calls wait again.
+    /// Records a stream's new route. The machine ignores failures for lack of a route once there is one, so the lane's
+    /// answered calls wait again.
     pub fn route(&mut self, stream: u64, route: Route, now_us: u64) {
         self.routes.insert(stream, route);
         let is_concerned =
             |lane: &Lane| lane.answered.first_key_value().is_some_and(|(_, first)| first.stream == stream);
-        let found = self.lanes.iter_mut().find(|(_, lane)| is_concerned(lane)).map(|(name, lane)| {
+        let lane_name = self.lanes.iter_mut().find(|(_, lane)| is_concerned(lane)).map(|(name, lane)| {
             lane.waiting.append(&mut lane.answered);
             name.clone()
         });
-        found.iter().for_each(|name| self.plan(name, now_us));
+        if let Some(name) = lane_name {
+            self.plan(&name, now_us);
+        }
     }
 
-    /// Ends the pause of one call's lane, or of all with 0, of one name or of all.
-    pub fn hurry(&mut self, id: u64, of: &str, now_us: u64) {
-        let is_selected =
-            |name: &&Arc<str>| (of.is_empty() || ***name == *of) && (id == 0 || self.names.get(&id) == Some(*name));
+    /// Ends the pauses of lanes. `id` selects the lane of one call, or all lanes if it is 0. `destination` selects the
+    /// lane of one name, or all if it is empty.
+    pub fn hurry(&mut self, id: u64, destination: &str, now_us: u64) {
+        let is_selected = |name: &&Arc<str>| {
+            (destination.is_empty() || ***name == *destination) && (id == 0 || self.names.get(&id) == Some(*name))
+        };
         for name in self.lanes.keys().filter(is_selected).cloned().collect::<Vec<_>>() {
             self.lanes.entry(name.clone()).or_default().not_before_us = 0;
             self.plan(&name, now_us);
         }
     }
 
-    /// When there may be something to do.
+    /// When a lane may be ready to send; `None` if none will be, or too many shipments are under way.
     pub fn next_us(&self) -> Option<u64> {
-        self.turns.next_us().filter(|_| self.in_flight < IN_FLIGHT_MAX)
+        if self.in_flight < IN_FLIGHT_MAX { self.turns.next_us() } else { None }
     }
 
-    /// Begins the next shipment. Its slots are empty.
+    /// Begins a shipment of the lane that has been ready longest; `None` if no lane is ready. The slots have only the
+    /// calls' numbers: the caller fills them.
     pub fn next(&mut self, now_us: u64) -> Option<Shipment> {
         self.next_us()?;
         let name = self.turns.pop(now_us)?;
@@ -211,6 +223,8 @@ impl Lanes {
         })
     }
 
+    /// Records how a shipment has ended, and adds the results that it has brought to `results`. If it has had no
+    /// effect, its lane pauses, for longer each time.
     pub fn shipped(&mut self, shipment: &Shipment, shipped: Shipped, results: &mut Results, now_us: u64) {
         let Some(lane) = self.lanes.get_mut(&shipment.name).filter(|lane| lane.shipping.is_some()) else { return };
         lane.shipping = None;
@@ -218,6 +232,8 @@ impl Lanes {
         let has_other_route = self.routes.get(&shipment.stream).is_some_and(|route| *route != shipment.route);
         let failure = match shipped {
             Shipped::Sent(reply) => lane.take_reply(shipment, reply, results),
+            // The route has changed since the shipment began. That is progress, and the calls take the new route at
+            // once.
             _ if has_other_route => None,
             Shipped::Routed => Some("the results of earlier calls are not applied yet".to_owned()),
             Shipped::Postponed(why) => Some(why),
@@ -232,17 +248,23 @@ impl Lanes {
                 None
             }
         };
-        (lane.not_before_us, lane.failures, lane.failure) = match failure {
-            None => (0, 0, String::new()),
-            Some(why) => {
-                let pause_us = PAUSES.after_us(lane.failures, 0);
-                (now_us.saturating_add(pause_us), lane.failures.saturating_add(1), why)
+        match failure {
+            None => {
+                lane.not_before_us = 0;
+                lane.failures = 0;
+                lane.failure = String::new();
             }
-        };
+            Some(why) => {
+                lane.not_before_us = now_us.saturating_add(PAUSES.after_us(lane.failures, 0));
+                lane.failures = lane.failures.saturating_add(1);
+                lane.failure = why;
+            }
+        }
         self.plan(&shipment.name, now_us);
     }
 
-    /// Gives a lane its turn after a change, or forgets it.
+    /// After a change of a lane, updates its place in the queue of ready lanes, and removes the lane if it has nothing
+    /// left.
     fn plan(&mut self, name: &Arc<str>, now_us: u64) {
         let Some(lane) = self.lanes.get(name) else { return };
         self.turns.set(name, lane.ready_us(), now_us);

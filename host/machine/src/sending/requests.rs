@@ -1,8 +1,8 @@
 //! When a machine's HTTP calls are sent, and what follows from each attempt.
 //!
-//! Each call has its own pauses. But while a server cannot be connected to, only a few calls a second try it, and the others that
-//! are due share their failures. So any number of calls of a dead server costs next to nothing, and each ends when its own policy
-//! says.
+//! Each call has its own pauses. But while a server cannot be connected to, only a few calls a second try it, and the
+//! others that are due share their failures. So any number of calls of a dead server costs next to nothing, and each
+//! ends when its own policy says.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,14 +52,15 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// The call's outcome after an attempt; `None` if it is retried.
+    /// Counts an attempt, and returns the call's outcome if that was the last one. Returns `None` if the call is
+    /// retried, at the time that `due_us` then has.
     fn judge(&mut self, attempt: Attempt, now_us: u64) -> Option<Outcome> {
         let is_repeated = self.retries.may_have_arrived;
         let due_us = self.retries.next_us(&attempt, now_us);
         let (code, why) = match attempt {
             Attempt::Responded(response, _) if due_us.is_none() => return Some(self.responded(response, is_repeated)),
-            Attempt::Responded(response, asked_us) => {
-                (FailureCode::Unavailable, Attempt::answered(response.status, asked_us))
+            Attempt::Responded(response, retry_after_us) => {
+                (FailureCode::Unavailable, Attempt::answered(response.status, retry_after_us))
             }
             Attempt::Refused(why) => (FailureCode::PermissionDenied, why),
             Attempt::Postponed(why) | Attempt::NotConnected(why) | Attempt::Broken(why) => {
@@ -69,10 +70,13 @@ impl Waiting {
             Attempt::TooLarge(why) => (FailureCode::ResourceExhausted, why),
         };
         let Some(due_us) = due_us else { return Some(code.failure(why, self.retries.may_have_arrived)) };
-        (self.due_us, self.failure) = (due_us, Some(why.into()));
+        self.due_us = due_us;
+        self.failure = Some(why.into());
         None
     }
 
+    /// The outcome for a final response. Without a handler, only its status is kept. Otherwise it has the header
+    /// [`REPEATED`] exactly if an earlier attempt may have arrived, whatever the server has sent.
     fn responded(&self, mut response: HttpResponse, is_repeated: bool) -> Outcome {
         if !self.has_handler {
             return Outcome::Response(HttpResponse { status: response.status, ..HttpResponse::default() });
@@ -94,7 +98,7 @@ impl Waiting {
 /// A server.
 #[derive(Debug, Default)]
 struct Destination {
-    /// The calls that are not in flight, by when they are due.
+    /// The calls that are not in flight, each as the time at which it is due and its number.
     due: BTreeSet<(u64, u64)>,
     in_flight: usize,
     /// Number of failed connections in a row.
@@ -108,11 +112,14 @@ struct Destination {
 }
 
 impl Destination {
-    /// The failure that a call shares which was due at this time.
+    /// If the server is down, and a connection to it has failed after `due_us`: the reason. A call that was due then
+    /// counts that failure as its own attempt, without connecting.
     fn shared_failure(&self, due_us: u64) -> Option<Arc<str>> {
         self.down.as_ref().filter(|(failed_us, _)| due_us < *failed_us).map(|(_, why)| why.clone())
     }
 
+    /// From when the next call can be dealt with. `None` if no call waits, or too many are in flight for the expected
+    /// size of the responses.
     fn ready_us(&self) -> Option<u64> {
         let (due_us, _) = *self.due.first()?;
         if self.shared_failure(due_us).is_some() {
@@ -123,6 +130,7 @@ impl Destination {
         (self.in_flight < in_flight_max).then_some(due_us.max(probe_us))
     }
 
+    /// Updates what is known about the server after an attempt.
     fn observe(&mut self, attempt: &Attempt, now_us: u64) {
         self.in_flight -= 1;
         let bytes = if let Attempt::Responded(response, _) = attempt { response.body.len() } else { 0 };
@@ -132,8 +140,12 @@ impl Destination {
                 self.unconnected = self.unconnected.saturating_add(1);
                 self.down = (self.unconnected >= DOWN_AFTER).then(|| (now_us, why.as_str().into()));
             }
+            // Nothing was sent, so the attempt does not count as a probe of a server that is down.
             Attempt::Refused(_) | Attempt::Postponed(_) => self.tried_us = 0,
-            _ => (self.unconnected, self.down) = (0, None),
+            _ => {
+                self.unconnected = 0;
+                self.down = None;
+            }
         }
     }
 }
@@ -171,6 +183,7 @@ impl Requests {
         self.plan(&name, now_us);
     }
 
+    /// Forgets a call that is no longer pending. An attempt that is under way is not canceled.
     pub fn remove(&mut self, id: u64, now_us: u64) {
         let Some(waiting) = self.calls.remove(&id) else { return };
         if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
@@ -179,15 +192,17 @@ impl Requests {
         self.plan(&waiting.destination, now_us);
     }
 
-    /// Ends the pause of one call, or of all with 0, of one destination or of all.
-    pub fn hurry(&mut self, id: u64, of: &str, now_us: u64) {
+    /// Makes waiting calls due now. `id` selects one call, or all if it is 0. `destination_name` selects the calls of
+    /// one destination, or all if it is empty.
+    pub fn hurry(&mut self, id: u64, destination_name: &str, now_us: u64) {
         let mut names = BTreeSet::new();
         for (id, waiting) in self.calls.range_mut(id..=if id == 0 { u64::MAX } else { id }) {
-            if (of.is_empty() || *waiting.destination == *of)
+            if (destination_name.is_empty() || *waiting.destination == *destination_name)
                 && let Some(destination) = self.destinations.get_mut(&waiting.destination)
                 && destination.due.remove(&(waiting.due_us, *id))
             {
-                (waiting.due_us, destination.down) = (now_us, None);
+                waiting.due_us = now_us;
+                destination.down = None;
                 destination.due.insert((now_us, *id));
                 names.insert(waiting.destination.clone());
             }
@@ -195,9 +210,9 @@ impl Requests {
         names.iter().for_each(|name| self.plan(name, now_us));
     }
 
-    /// When there may be something to do.
+    /// When a destination may be ready; `None` if none will be, or too many requests are in flight.
     pub fn next_us(&self) -> Option<u64> {
-        self.turns.next_us().filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)
+        if self.in_flight.len() < IN_FLIGHT_MAX { self.turns.next_us() } else { None }
     }
 
     /// Begins an attempt of the next call, and returns its destination too. Calls that end without one go to `results`.
@@ -214,6 +229,8 @@ impl Requests {
         None
     }
 
+    /// Deals with a destination's earliest call. Returns its slot if an attempt is to be made. Returns `None` if the
+    /// call has expired, or has shared the failure of a server that is down.
     fn step(&mut self, name: &Arc<str>, results: &mut Results, now_us: u64) -> Option<Slot> {
         let destination = self.destinations.get_mut(name)?;
         let (due_us, id) = destination.due.pop_first()?;
@@ -232,6 +249,8 @@ impl Requests {
         None
     }
 
+    /// Records how an attempt has ended. The call either ends, with its result in `results`, or waits for its next
+    /// attempt.
     pub fn attempted(&mut self, id: u64, attempt: Attempt, results: &mut Results, now_us: u64) {
         let Some(name) = self.in_flight.remove(&id) else { return };
         if let Some(destination) = self.destinations.get_mut(&name) {
@@ -242,7 +261,8 @@ impl Requests {
         self.plan(&name, now_us);
     }
 
-    /// Ends a call that is neither due nor in flight, or without an outcome lets it wait for its next attempt.
+    /// Settles a call that is neither queued nor in flight. With an outcome, the call ends, and its result goes to
+    /// `results`. Without one, it is queued for its next attempt.
     fn conclude(&mut self, id: u64, outcome: Option<Outcome>, results: &mut Results) {
         let Some(waiting) = self.calls.get(&id) else { return };
         if let Some(outcome) = outcome {
@@ -253,7 +273,8 @@ impl Requests {
         }
     }
 
-    /// Gives a destination its turn after a change, or forgets it.
+    /// After a change of a destination, updates its place in the queue of ready ones, and removes it if it has nothing
+    /// left.
     fn plan(&mut self, name: &Arc<str>, now_us: u64) {
         let Some(destination) = self.destinations.get(name) else { return };
         self.turns.set(name, destination.ready_us(), now_us);

@@ -9,8 +9,8 @@ use telegraft_proto::{
     v1::{CallError, CallResult, call_result::Outcome},
 };
 
-/// Maximum number of entries that are proposed at once, and the size at which they get no more, in bytes. Heartbeats wait
-/// behind them.
+/// Maximum number of entries that are proposed at once, and the size at which they get no more, in bytes. Heartbeats
+/// wait behind them.
 const ROUND_ENTRIES_MAX: usize = 256;
 const ROUND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of calls without a handler that one entry ends, and the size above which it gets no more, in bytes.
@@ -64,22 +64,26 @@ fn bytes_of(entry: &EndCalls) -> usize {
 }
 
 impl Results {
+    /// Queues a result. One with a handler gets an entry of its own, in which the handler runs. The others join the
+    /// newest entry while that has room.
     pub fn push(&mut self, ended: EndedCall, has_handler: bool) {
-        let (bytes, open) =
-            (ended.result.len(), self.open_bytes.filter(|bytes| !has_handler && *bytes < ENTRY_BYTES_MAX));
+        let bytes = ended.result.len();
         self.bytes += bytes;
-        match (self.entries.back_mut().filter(|entry| entry.calls.len() < ENTRY_CALLS_MAX), open) {
-            (Some(entry), Some(before)) => {
-                entry.calls.push(ended);
-                self.open_bytes = Some(before + bytes);
-            }
-            _ => {
-                self.entries.push_back(EndCalls { calls: vec![ended] });
-                self.open_bytes = (!has_handler).then_some(bytes);
-            }
+        if !has_handler
+            && let Some(open_bytes) = self.open_bytes
+            && open_bytes < ENTRY_BYTES_MAX
+            && let Some(entry) = self.entries.back_mut()
+            && entry.calls.len() < ENTRY_CALLS_MAX
+        {
+            entry.calls.push(ended);
+            self.open_bytes = Some(open_bytes + bytes);
+        } else {
+            self.entries.push_back(EndCalls { calls: vec![ended] });
+            self.open_bytes = (!has_handler).then_some(bytes);
         }
     }
 
+    /// Whether so many results wait that no more calls should be sent.
     pub fn is_full(&self) -> bool {
         self.entries.len() >= ENTRIES_MAX || self.bytes() >= BYTES_MAX
     }
@@ -89,7 +93,7 @@ impl Results {
         self.bytes + self.proposed_bytes.unwrap_or(0)
     }
 
-    /// When there are entries to propose.
+    /// From when the next entries can be proposed; `None` if there are none, or others are being proposed.
     pub fn next_us(&self) -> Option<u64> {
         (self.proposed_bytes.is_none() && !self.entries.is_empty()).then_some(self.not_before_us)
     }
@@ -107,7 +111,9 @@ impl Results {
             round.push(entry);
         }
         self.bytes -= bytes;
-        self.open_bytes = self.open_bytes.filter(|_| !self.entries.is_empty());
+        if self.entries.is_empty() {
+            self.open_bytes = None;
+        }
         self.proposed_bytes = Some(bytes);
         Some(round)
     }
@@ -117,11 +123,12 @@ impl Results {
         self.not_before_us = 0;
     }
 
-    /// Takes back those entries that are not known to be applied.
-    pub fn proposed(&mut self, left: Vec<EndCalls>, now_us: u64) {
+    /// Ends the proposal that [`Self::take`] began. The `unapplied` entries are queued again at the front, after a
+    /// pause.
+    pub fn proposed(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
         self.proposed_bytes = None;
-        self.not_before_us = if left.is_empty() { 0 } else { now_us.saturating_add(PAUSE_US) };
-        for entry in left.into_iter().rev() {
+        self.not_before_us = if unapplied.is_empty() { 0 } else { now_us.saturating_add(PAUSE_US) };
+        for entry in unapplied.into_iter().rev() {
             self.bytes += bytes_of(&entry);
             self.entries.push_front(entry);
         }

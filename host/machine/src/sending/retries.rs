@@ -1,5 +1,5 @@
-//! The one policy for repeating what a machine sends. [`Retries`] decides after each attempt of a module's HTTP call or of a webhook's
-//! request. Calls of other machines never end by a failure, so they need only its [`Pauses`].
+//! The one policy for repeating what a machine sends. [`Retries`] decides after each attempt of a module's HTTP call or
+//! of a webhook's request. Calls of other machines never end by a failure, so they need only its [`Pauses`].
 
 use telegraft_proto::v1::OutgoingRequest;
 
@@ -9,7 +9,8 @@ use super::attempt::Attempt;
 const RETRIED: [u32; 6] = [408, 429, 500, 502, 503, 504];
 /// The status of a repetition whose first request is still running (draft-ietf-httpapi-idempotency-key-header).
 const CONFLICT: u32 = 409;
-/// How long it is taken for that, in microseconds. Then it is a conflict of the application's.
+/// For how long after the first such status it is taken to mean that, in microseconds. Later, it counts as a conflict
+/// that the application itself reports, and is not retried.
 const CONFLICT_US: u64 = 600_000_000;
 /// The pause after this host could not make an attempt, in microseconds.
 const POSTPONED_US: u64 = 1_000_000;
@@ -24,11 +25,12 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// The pause after a failure that follows so many `earlier` ones, in microseconds.
+    /// The pause after a failure that follows `earlier_failures` others, in microseconds. It is at least
+    /// `retry_after_us`, for which the server has asked.
     #[must_use]
-    pub fn after_us(self, earlier: u32, asked_us: u64) -> u64 {
-        let pause_ms = (u64::from(self.first_ms) << earlier.min(31)).min(self.max_ms.into());
-        (pause_ms * 1_000).max(asked_us)
+    pub fn after_us(self, earlier_failures: u32, retry_after_us: u64) -> u64 {
+        let pause_ms = (u64::from(self.first_ms) << earlier_failures.min(31)).min(self.max_ms.into());
+        (pause_ms * 1_000).max(retry_after_us)
     }
 }
 
@@ -44,8 +46,10 @@ pub struct Retries {
     statuses: Option<Box<[u32]>>,
     /// Number of failed attempts.
     pub(super) failures: u32,
-    /// How many of them were conflicts with an earlier attempt, and the time of the first.
-    conflicts: (u32, u64),
+    /// How many of the failed attempts were conflicts with an earlier attempt.
+    conflicts: u32,
+    /// The time of the first of those conflicts.
+    first_conflict_us: u64,
     /// Whether an attempt may have reached the server.
     pub(super) may_have_arrived: bool,
     /// Whether one may still be running there.
@@ -68,48 +72,51 @@ impl Retries {
     /// Those of a request that is repeated until it gets a status from 200 to 299.
     #[must_use]
     pub fn until_accepted(pauses: Pauses) -> Self {
-        let statuses = None;
-        let conflicts = (0, 0);
         Self {
             pauses,
             attempts_max: 0,
             give_up_us: u64::MAX,
-            statuses,
+            statuses: None,
             failures: 0,
-            conflicts,
+            conflicts: 0,
+            first_conflict_us: 0,
             may_have_arrived: false,
             may_be_running: false,
         }
     }
 
-    /// Counts an attempt. Returns when the next one is due; `None` if this was the last.
+    /// Counts an attempt that has ended at `now_us`. Returns when the next one is due; `None` if there is no further
+    /// one, because the response or the failure is final, or the attempts or the time are used up.
     pub fn next_us(&mut self, attempt: &Attempt, now_us: u64) -> Option<u64> {
         let is_repeated = self.may_have_arrived;
         self.may_have_arrived |=
             !matches!(attempt, Attempt::Refused(_) | Attempt::Postponed(_) | Attempt::NotConnected(_));
         self.may_be_running |= match attempt {
-            // A gateway has given up.
+            // A gateway has given up, while the server behind it may still be working.
             Attempt::Responded(response, _) => matches!(response.status, 502 | 504),
             other => matches!(other, Attempt::Broken(_) | Attempt::TimedOut(_)),
         };
-        let asked_us = match attempt {
+        let retry_after_us = match attempt {
+            // This host could not make the attempt, so it does not count.
             Attempt::Postponed(_) => return Some(now_us.saturating_add(POSTPONED_US)),
+            // These failures are final for a module's call. A request that is repeated until it is accepted goes on.
             Attempt::Refused(_) | Attempt::TooLarge(_) if self.statuses.is_some() => return None,
-            Attempt::Responded(response, asked_us) => {
+            Attempt::Responded(response, retry_after_us) => {
                 let is_retried = self.retries(response.status)
                     || (response.status == CONFLICT && is_repeated && self.count_conflict(now_us));
-                is_retried.then_some(*asked_us)?
+                is_retried.then_some(*retry_after_us)?
             }
             _ => 0,
         };
-        let due_us = now_us.saturating_add(self.pauses.after_us(self.failures, asked_us));
+        let due_us = now_us.saturating_add(self.pauses.after_us(self.failures, retry_after_us));
         self.failures = self.failures.saturating_add(1);
         // If the host's own repetition has caused the conflicts, they use up none of the module's attempts.
-        let free = if self.may_be_running { self.conflicts.0 } else { 0 };
-        let has_attempts = self.attempts_max == 0 || self.failures.saturating_sub(free) < self.attempts_max;
+        let uncounted = if self.may_be_running { self.conflicts } else { 0 };
+        let has_attempts = self.attempts_max == 0 || self.failures.saturating_sub(uncounted) < self.attempts_max;
         (has_attempts && due_us <= self.give_up_us).then_some(due_us)
     }
 
+    /// Whether a response with this status is always followed by another attempt.
     fn retries(&self, status: u32) -> bool {
         match &self.statuses {
             Some(further) => RETRIED.contains(&status) || further.contains(&status),
@@ -117,10 +124,12 @@ impl Retries {
         }
     }
 
-    /// Returns whether an earlier attempt may still be running.
+    /// Counts a conflict. Returns whether it can still be due to an earlier attempt that is running on the server.
     fn count_conflict(&mut self, now_us: u64) -> bool {
-        let (count, since_us) = self.conflicts;
-        self.conflicts = (count.saturating_add(1), if count == 0 { now_us } else { since_us });
-        now_us.saturating_sub(self.conflicts.1) < CONFLICT_US
+        if self.conflicts == 0 {
+            self.first_conflict_us = now_us;
+        }
+        self.conflicts = self.conflicts.saturating_add(1);
+        now_us.saturating_sub(self.first_conflict_us) < CONFLICT_US
     }
 }

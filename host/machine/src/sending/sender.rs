@@ -19,7 +19,8 @@ use super::{
 };
 use crate::state::{calls::routes::Route, published::CallChange};
 
-/// Size of the newest calls that are kept in memory, in bytes. They can be sent before the machine commits its transaction.
+/// Size of the newest calls that are kept in memory, in bytes. They can be sent before the machine commits its
+/// transaction.
 const AT_HAND_BYTES_MAX: usize = 4 << 20;
 /// What such a call counts in addition to its encoding.
 const CALL_BYTES: usize = 256;
@@ -40,7 +41,7 @@ pub enum Task {
 /// The pending calls of one machine, for one term of its leader. All times are in microseconds since the Unix epoch.
 #[derive(Debug)]
 pub struct Sender {
-    /// The entry at which it has read the machine.
+    /// The applied index of the state from which the sender was built. Changes up to it are included already.
     begun: Index,
     /// The first entry whose calls nobody else can have sent.
     own_from: Index,
@@ -55,10 +56,15 @@ pub struct Sender {
 }
 
 impl Sender {
-    pub(crate) fn new(begun: Index, own_from: Index, routes: BTreeMap<u64, Route>, inherited_through: u64) -> Self {
+    pub(crate) fn new(
+        start_index: Index,
+        own_from: Index,
+        routes: BTreeMap<u64, Route>,
+        inherited_through: u64,
+    ) -> Self {
         let (requests, results, at_hand) = Default::default();
         Self {
-            begun,
+            begun: start_index,
             own_from,
             requests,
             lanes: Lanes::new(routes, inherited_through),
@@ -80,12 +86,13 @@ impl Sender {
         }
     }
 
-    /// Takes a change by the entry at `index`. Returns false if the calls were replaced. Then a new sender is needed, whose own calls
-    /// begin after `index`.
+    /// Takes a change by the entry at `index`. Returns false if the calls were replaced. Then a new sender is needed,
+    /// whose own calls begin after `index`.
     #[must_use]
     pub fn observe(&mut self, index: Index, change: CallChange, now_us: u64) -> bool {
         match change {
-            // Also a replacement: a successor that began there would take the calls of earlier leaders for its own.
+            // The state from which this sender was built includes the change. That holds for a replacement too: a new
+            // sender that began at that index would take the calls of earlier leaders for its own.
             _ if index <= self.begun => {}
             CallChange::Replaced => return false,
             CallChange::Made(call) => {
@@ -113,6 +120,7 @@ impl Sender {
         true
     }
 
+    /// Removes a call from the cache of the newest calls.
     fn put_away(&mut self, id: u64) {
         self.at_hand_bytes -= self.at_hand.remove(&id).map_or(0, |call| CALL_BYTES + call.encoded_len());
     }
@@ -128,33 +136,34 @@ impl Sender {
 
     /// The next task. If there is none, ask again after any other method, or at [`Self::next_us`].
     pub fn next_task(&mut self, now_us: u64) -> Option<Task> {
+        // If the clock was set back, all pauses end, because they would otherwise last that much longer.
         if std::mem::replace(&mut self.seen_us, now_us).saturating_sub(now_us) > STEP_BACK_MAX_US {
             self.requests.hurry(0, "", now_us);
             self.lanes.hurry(0, "", now_us);
             self.results.hurry();
         }
-        // A lane may be waiting for these.
+        // Results come first, because a lane may be waiting until they are applied.
         if let Some(entries) = self.results.take(now_us) {
             return Some(Task::Propose(entries));
         }
         if !self.may_send() {
             return None;
         }
-        let at_hand = |slot: &mut Slot| slot.call = self.at_hand.get(&slot.id).cloned();
+        let fill_from_cache = |slot: &mut Slot| slot.call = self.at_hand.get(&slot.id).cloned();
         if let Some(mut shipment) = self.lanes.next(now_us) {
-            shipment.slots.iter_mut().for_each(at_hand);
+            shipment.slots.iter_mut().for_each(fill_from_cache);
             return Some(Task::Ship(shipment));
         }
         let (mut slot, destination) = self.requests.next(&mut self.results, now_us)?;
-        at_hand(&mut slot);
+        fill_from_cache(&mut slot);
         Some(Task::Request(slot, destination))
     }
 
     /// When there may be a task, which may be now; `None` if only a change or a report can bring one.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
-        let sending = [self.lanes.next_us(), self.requests.next_us()].into_iter().flatten().filter(|_| self.may_send());
-        sending.chain(self.results.next_us()).min()
+        let sending_us = if self.may_send() { [self.lanes.next_us(), self.requests.next_us()] } else { [None, None] };
+        sending_us.into_iter().flatten().chain(self.results.next_us()).min()
     }
 
     /// Reports the end of a [`Task::Request`].
@@ -167,9 +176,9 @@ impl Sender {
         self.lanes.shipped(shipment, shipped, &mut self.results, now_us);
     }
 
-    /// Reports the end of a [`Task::Propose`]. `left` has the entries that are not known to be applied.
-    pub fn proposed(&mut self, left: Vec<EndCalls>, now_us: u64) {
-        self.results.proposed(left, now_us);
+    /// Reports the end of a [`Task::Propose`]. `unapplied` has the entries that are not known to be applied.
+    pub fn proposed(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
+        self.results.proposed(unapplied, now_us);
     }
 
     /// The size of a pending request's body, in bytes.

@@ -1,11 +1,12 @@
-//! A [`Shipment`]: the next calls for one machine's name. Owns what the sender's leader does with them, the entries that they
-//! become in the receiver's log, and what the outcomes of these entries mean.
+//! A [`Shipment`]: the next calls for one machine's name. Owns what the sender's leader does with them, the entries
+//! that they become in the receiver's log, and what the outcomes of these entries mean.
 //!
-//! Calls are sent only along their route, which is in the sender's log. When the name has got another machine, or the sender has
-//! lost its permission, the calls are first *recalled*: the old receiver answers those that it has applied, and closes the route
-//! for the others. Only then do they get another route, or fail.
+//! Calls are sent only along their route, which is in the sender's log. When the name has got another machine, or the
+//! sender has lost its permission, the calls are first *recalled*: the old receiver answers those that it has applied,
+//! and closes the route for the others. Only then do they get another route, or fail.
 //!
-//! After a restore of either side, the route may not name the machine that has applied a call. Such calls are *doubted*.
+//! After a restore of either side, the route may not name the machine that has applied a call. Such calls are
+//! *doubted*.
 
 use std::sync::Arc;
 
@@ -38,6 +39,7 @@ pub struct Shipment {
     pub(super) is_closed: bool,
     /// The call before them, if its result is not applied yet; otherwise 0.
     pub(super) previous: u64,
+    /// The sender has applied the results of all of the stream's calls below this number.
     pub(super) settled_below: u64,
     /// The newest call that any leader may have sent.
     pub(super) sent_through: u64,
@@ -62,7 +64,8 @@ pub struct Receiver {
     pub caller: Caller,
 }
 
-/// What is done with a shipment. All but a delivery need a directory that a majority has confirmed after the calls were made.
+/// What is done with a shipment. All but a delivery need a directory that a majority has confirmed after the calls were
+/// made.
 #[derive(Clone, Debug)]
 pub enum Step {
     /// The request goes to the leader of its group.
@@ -89,36 +92,42 @@ pub enum Shipped {
 }
 
 impl Shipment {
-    /// The next step, after the slots were filled. `receiver` has the name now, unless there is no such machine or the sender may
-    /// not write there. `exists` says whether a group exists.
+    /// Decides the next step, after the slots were filled. `receiver` is the machine that has the name now, or the
+    /// failure for the calls if there is none, or the sender may not write there. `exists` says whether a group exists.
     pub fn step(&self, receiver: Result<Receiver, (FailureCode, String)>, exists: impl Fn(u64) -> bool) -> Step {
         let route = |receiver, doubted_through| {
             let generation = self.route.generation + 1;
             let first = self.slots.first().map_or(0, |slot| slot.id);
             Step::Route(SetRoute { stream: self.stream, generation, receiver, first, doubted_through })
         };
-        let wanted = receiver.as_ref().map_or(0, |receiver| receiver.group);
+        let wanted_group = receiver.as_ref().map_or(0, |receiver| receiver.group);
         match (self.route.receiver, receiver) {
+            // The calls have no route, and there is no machine to send them to.
             (0, Err((code, why))) => Step::Refuse(code, why),
-            (present, _) if present == 0 || self.is_closed => route(wanted, 0),
-            (present, Ok(Receiver { group, epoch, caller })) if present == group => {
+            // No receiver can still apply the calls, so the route may change.
+            (routed_group, _) if routed_group == 0 || self.is_closed => route(wanted_group, 0),
+            (routed_group, Ok(Receiver { group, epoch, caller })) if routed_group == group => {
                 Step::Deliver(DeliverRequest { group, epoch, caller: Some(caller), calls: self.deliveries(true) })
             }
+            // The route leads to a machine that is no longer the receiver. That machine must first give its outcomes,
+            // and close the route.
             (group, _) if exists(group) => {
                 Step::Recall(DeliverRequest { group, epoch: 0, caller: None, calls: self.deliveries(false) })
             }
-            _ => route(wanted, self.sent_through),
+            // The old receiver is gone, so whether it has applied the calls that were sent to it stays unknown.
+            _ => route(wanted_group, self.sent_through),
         }
     }
 
-    /// Whether the first call may have been applied by a machine that had the name before. Before it is delivered, each such machine
-    /// must be [asked](Self::inquiry).
+    /// Whether the first call may have been applied by a machine that had the name before. Before it is delivered, each
+    /// such machine must be [asked](Self::inquiry).
     #[must_use]
     pub fn is_doubted(&self) -> bool {
         self.slots.first().is_some_and(|slot| slot.id <= self.doubted_through)
     }
 
-    /// A request that asks a group for the outcomes of the doubted calls that it has applied, and changes nothing there.
+    /// A request that asks a group for the outcomes of the doubted calls that it has applied, and changes nothing
+    /// there.
     #[must_use]
     pub fn inquiry(&self, group: u64) -> DeliverRequest {
         let doubted = self.deliveries(false).into_iter().filter(|one| one.id <= self.doubted_through);
@@ -139,6 +148,7 @@ impl Shipment {
         self.deliveries(true).into_iter().filter(move |one| one.id > doubted_through).filter_map(|one| one.call)
     }
 
+    /// The deliveries for the filled slots. Without `with_calls`, they are recalls, which only ask for outcomes.
     fn deliveries(&self, with_calls: bool) -> Vec<Delivery> {
         let mut previous = self.previous;
         let mut settled_below = self.settled_below;
@@ -186,7 +196,9 @@ impl From<Rejection> for Declined {
     }
 }
 
-/// Adds the outcome of the next delivery's entry to a reply. Returns whether those of further ones may follow.
+/// Adds the outcome of the next delivery's entry to a reply. Returns false if the receiver has not applied the
+/// delivery, and may get it again: then the reply only says why, and the outcomes of further deliveries must not be
+/// added.
 pub fn answer(reply: &mut DeliverReply, delivery: &Delivery, outcome: Result<Bytes, Declined>) -> bool {
     let outcome = match outcome {
         Ok(_) if !delivery.has_handler => Outcome::Reply(Bytes::new()),
@@ -201,7 +213,8 @@ pub fn answer(reply: &mut DeliverReply, delivery: &Delivery, outcome: Result<Byt
         Err(Declined { cause, code, message }) => {
             let is = |other: Cause| cause == other.name();
             if is(Cause::RouteClosed) || is(Cause::OutOfTurn) || is(Cause::Sealed) {
-                (reply.closed, reply.why) = (is(Cause::RouteClosed), message);
+                reply.closed = is(Cause::RouteClosed);
+                reply.why = message;
                 return false;
             }
             Outcome::Failure(CallError { code, message, may_have_arrived: is(Cause::OutcomeNotKept) })

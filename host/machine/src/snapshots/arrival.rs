@@ -1,5 +1,5 @@
-//! A snapshot from another host. Its files are fetched into the folder `incoming`. When all have arrived, they are moved to
-//! `arrived`, where the machine finds them.
+//! A snapshot from another host. Its files are fetched into the folder `incoming`. When all have arrived, they are
+//! moved to `arrived`, where the machine finds them.
 
 use std::{
     fs,
@@ -77,15 +77,16 @@ impl SnapshotFolder {
         if youngest.is_some_and(|age| age >= ABANDONED_AFTER) { self.clear_incoming(&[]) } else { Ok(()) }
     }
 
-    /// Moves the complete files of a snapshot, given in the order of `info`, to where [`Machine::restore`] finds them. Checks
-    /// that they are a state that `live` can continue with, and compiles its module, so that the restoration cannot fail
-    /// because of them. Compares no digests.
+    /// Moves the complete files of a snapshot, given in the order of `info`, to where [`Machine::restore`] finds them.
+    /// Checks that they are a state that `live` can continue with, and compiles its module, so that the restoration
+    /// cannot fail because of them. Compares no digests.
     ///
     /// # Errors
     ///
     /// If they are not such a state. Then they are removed.
     pub fn accept(&self, live: &MachineReader, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
-        // An earlier one stays while the machine is behind it: its restoration may be waiting for the machine's other work.
+        // A snapshot that has arrived earlier must stay while the machine is behind it, because its installation may be
+        // waiting for the machine's other work. The injected defect removes all of them.
         let through = if defects::active(Defect::ArrivedSnapshotRemoved) { Index::MAX } else { live.applied_index() };
         clear_arrived(&self.machine, through)?;
         let folder = self.machine.join(ARRIVED_FOLDER).join(info.index.to_string());
@@ -126,7 +127,8 @@ pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFau
     Ok(())
 }
 
-/// Moves the files of a snapshot that has arrived: the database to `database`, the kept states to their places in `dir`.
+/// Moves the files of a snapshot that has arrived: the database to `database`, the kept states to their places in
+/// `dir`.
 pub(super) fn move_arrived(dir: &Path, index: Index, database: &Path) -> Result<(), MachineFault> {
     let arrived = dir.join(ARRIVED_FOLDER).join(index.to_string());
     let store = Store::of(dir);

@@ -1,5 +1,5 @@
-//! The folder `damaged` of a machine, which has what a rebuild replaces. Each step only moves or links a file, so a rebuild that
-//! fails or is killed has lost nothing, and the next attempt finds the same copies of chunks.
+//! The folder `damaged` of a machine, which has what a rebuild replaces. Each step only moves or links a file, so a
+//! rebuild that fails or is killed has lost nothing, and the next attempt finds the same copies of chunks.
 //!
 //! | path | what |
 //! |---|---|
@@ -21,14 +21,15 @@ use crate::state::{kept_files, schema::DATABASE_FILE};
 /// The name of that folder.
 pub(super) const DAMAGED_FOLDER: &str = "damaged";
 const LATER_PREFIX: &str = "later-";
-/// Number of later databases that stay when a rebuild has succeeded. The newest one may be only a copy of a useless snapshot.
+/// Number of later databases that stay when a rebuild has succeeded. The newest one may be only a copy of a useless
+/// snapshot.
 const LATER_KEPT: usize = 2;
 
 fn has_bytes(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() > 0)
 }
 
-/// The folder of the database that was set aside after so many others.
+/// The folder of the database with this number. The first one that was set aside has the number 0.
 fn folder_of(machine: &Path, number: u64) -> PathBuf {
     let damaged = machine.join(DAMAGED_FOLDER);
     if number == 0 { damaged } else { damaged.join(format!("{LATER_PREFIX}{number}")) }
@@ -54,8 +55,8 @@ fn numbers(machine: &Path) -> Vec<u64> {
     numbers
 }
 
-/// Moves the machine's database, or what is left of it, into the folder. Links its kept states there, because the database that
-/// replaces it removes those that it does not know.
+/// Moves the machine's database, or what is left of it, into the folder. Links its kept states there, because the
+/// database that replaces it removes those that it does not know.
 pub(super) fn move_database(machine: &Path, store: &Store) -> Result<(), MachineFault> {
     let database = machine.join(DATABASE_FILE);
     let wal = with_suffix(&database, "-wal");
@@ -100,8 +101,8 @@ pub(super) fn remove_surplus(machine: &Path) -> Result<(), MachineFault> {
     Ok(())
 }
 
-/// The paths of all whole databases that no connection has open: kept states, and those that were set aside or are in the folder
-/// `snapshots`. Of some, only the WAL may exist.
+/// The paths of all whole databases that no connection has open: kept states, and those that were set aside or are in
+/// the folder `snapshots`. Of some, only the WAL may exist.
 pub(super) fn closed_databases(machine: &Path, snapshots: &Path) -> Vec<PathBuf> {
     let damaged = machine.join(DAMAGED_FOLDER);
     let mut folders: Vec<PathBuf> = [paths_in(snapshots), paths_in(&damaged), vec![damaged]].concat();

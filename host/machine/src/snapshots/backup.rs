@@ -98,7 +98,8 @@ pub struct BackupInfo {
     /// Whether the machine has ever sent a call to another one, or got one. Backups of earlier versions do not say.
     #[serde(default)]
     pub exchanges_calls: Option<bool>,
-    /// Whether the machine was held when its state was copied. Entries that were applied to the copy may have released it.
+    /// Whether the machine was held when its state was copied. Entries that were applied to the copy may have released
+    /// it.
     #[serde(default)]
     pub held: bool,
 }
@@ -112,6 +113,14 @@ pub struct Label<'a> {
     pub origin: &'a str,
     pub possibly_old: bool,
     pub held: bool,
+}
+
+impl<'a> Label<'a> {
+    /// A label with only the names of the cluster and the machine.
+    #[must_use]
+    pub fn new(cluster: &'a str, machine: &'a str) -> Self {
+        Self { cluster, machine, ..Self::default() }
+    }
 }
 
 /// A summary of what a backup's database has besides the guest's tables.
@@ -144,6 +153,7 @@ pub struct BackupLine {
     pub module: String,
 }
 
+/// Collects the summary of a state for a backup's description.
 fn describe(
     conn: &Connection,
     meta: &schema::Meta,
@@ -200,50 +210,37 @@ pub struct BackupFile {
 }
 
 /// Writes a backup of the machine as of its newest applied entry, while entries are applied. `folder`, which must be
-/// empty, is used for a copy of the state, which leaves at least `left` bytes of the disk free. `cluster` and `machine` are
-/// names. `stop` returns true when the caller is gone.
+/// empty, is used for a copy of the state, which leaves at least `reserve_bytes` of the disk free. `stop` returns true
+/// when the caller is gone.
 ///
 /// # Errors
 ///
 /// If the state cannot be copied, or the backup cannot be written.
-pub fn back_up(
-    live: &MachineReader,
-    room: (&Path, u64),
-    (cluster, machine): (&str, &str),
-    to: impl Write,
-    stop: &dyn Fn() -> bool,
-) -> Result<BackupInfo, MachineFault> {
-    back_up_marked(live, room, Label { cluster, machine, ..Label::default() }, to, stop)
-}
-
-/// Like [`back_up`], with a whole label.
-///
-/// # Errors
-///
-/// Those of [`back_up`].
 pub fn back_up_marked(
     live: &MachineReader,
-    (folder, left): (&Path, u64),
+    folder: &Path,
+    reserve_bytes: u64,
     label: Label<'_>,
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
-    let Some((index, states)) = copy_for_backup(live, folder, left, stop)? else {
+    let Some((index, states)) = copy_for_backup(live, folder, reserve_bytes, stop)? else {
         return Err(MachineFault::new("the machine's state was replaced meanwhile: try again"));
     };
     let files = states.into_iter().map(|SnapshotFile { name, bytes, sha256 }| {
         let sha256 = Digest::try_from(&*sha256).map(|digest| digest.to_string()).unwrap_or_default();
         BackupFile { name, bytes, sha256 }
     });
-    write_archive(live, (&folder.join(DATABASE_FILE), index, files.collect()), label, to, &mut |name, to| {
+    let contents = ArchiveContents { database: &folder.join(DATABASE_FILE), index, files: files.collect() };
+    write_archive(live, contents, label, to, &mut |name, to| {
         let path = folder.join(name);
         let mut content = File::open(&path).map_err(|e| file_fault("read", &path, e))?;
         io::copy(&mut content, to).map(drop).map_err(not_written)
     })
 }
 
-/// Writes a backup whose databases keep their pages where they are, so that it has most of them in common with the last one.
-/// Needs no copy, but reads the images three times: for their structure, for their hashes, and to write them.
+/// Writes a backup whose databases keep their pages where they are, so that it has most of them in common with the last
+/// one. Needs no copy, but reads the images three times: for their structure, for their hashes, and to write them.
 ///
 /// # Errors
 ///
@@ -280,9 +277,10 @@ pub fn back_up_images(
         files.push(BackupFile { name: name.clone(), bytes, sha256 });
     }
     let opened = keeper.open(database)?;
-    write_archive(live, (opened.path(), index, files), label, to, &mut write)
+    write_archive(live, ArchiveContents { database: opened.path(), index, files }, label, to, &mut write)
 }
 
+/// The image with zeros in place of its free space, so that a backup does not have the bytes of deleted rows.
 fn blank(live: &MachineReader, image: Arc<dyn Image>, effort: &mut Effort<'_>) -> Result<Blank, MachineFault> {
     let opened = live.connections().keeper().open(image.clone())?;
     let roots = on_large_stack(|| {
@@ -297,15 +295,27 @@ fn blank(live: &MachineReader, image: Arc<dyn Image>, effort: &mut Effort<'_>) -
 /// Writes the content of the database with this name.
 type WriteState<'a> = dyn FnMut(&str, &mut dyn Write) -> Result<(), MachineFault> + 'a;
 
-/// Writes the backup of the `database` at this path. `files` describes it and its kept states.
+/// The databases that go into a backup.
+struct ArchiveContents<'a> {
+    /// A path at which SQLite can read the machine's database.
+    database: &'a Path,
+    /// That database's applied index.
+    index: Index,
+    /// The entries of that database and of its kept states.
+    files: Vec<BackupFile>,
+}
+
+/// Writes a backup's archive: its description, the databases through `write_state`, and the modules.
 fn write_archive(
     live: &MachineReader,
-    (database, index, mut files): (&Path, Index, Vec<BackupFile>),
-    Label { cluster, machine, origin, possibly_old, held }: Label<'_>,
+    contents: ArchiveContents<'_>,
+    label: Label<'_>,
     to: impl Write,
     write_state: &mut WriteState<'_>,
 ) -> Result<BackupInfo, MachineFault> {
-    // The live machine may have other modules by now.
+    let ArchiveContents { database, index, mut files } = contents;
+    let Label { cluster, machine, origin, possibly_old, held } = label;
+    // The modules are listed from the copy, because the live machine may have others by now.
     let copy = Database::open_reader(database)?;
     let modules = catalog::modules(copy.host())?;
     let meta = schema::read_meta(copy.host())?;
@@ -323,7 +333,7 @@ fn write_archive(
         engine: engine_name().to_owned(),
         module: active.map(|record| format!("{} {}", record.name, record.version)).unwrap_or_default(),
         files,
-        // The data is worth saving without it.
+        // If the summary cannot be read, the data is still worth saving.
         state: describe(copy.host(), &meta, active).ok(),
         possibly_old,
         origin: origin.to_owned(),
@@ -399,6 +409,7 @@ pub fn inspect(backup: impl Read) -> Result<BackupInfo, BadBackup> {
     info_of(archive.entries()?.raw(true).next())
 }
 
+/// Parses the first entry of an archive as a backup's description, and checks its format.
 fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<BackupInfo, BadBackup> {
     let entry = match first {
         Some(Ok(entry)) => entry,
@@ -424,8 +435,8 @@ fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<Back
     }
 }
 
-/// Reads a whole backup, and checks every entry. With `to`, also writes the entries into this folder, if its disk has room
-/// for them and for this many bytes more.
+/// Reads a whole backup, and checks every entry. If `to` has a folder and a reserve in bytes, also writes the entries
+/// into that folder, provided that the reserve stays free on its disk.
 ///
 /// # Errors
 ///
@@ -436,8 +447,8 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
     let mut entries = archive.entries()?.raw(true);
     let info = info_of(entries.next())?;
     let mut expected: BTreeMap<&str, &BackupFile> = info.files.iter().map(|file| (&*file.name, file)).collect();
-    if let Some((to, left)) = to {
-        check_space(to, info.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)), left)?;
+    if let Some((to, reserve_bytes)) = to {
+        check_space(to, info.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)), reserve_bytes)?;
         fs::create_dir_all(to.join(MODULES))?;
     }
     for entry in entries {
@@ -468,7 +479,8 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
     }
 }
 
-/// Whether a backup may have an entry of this name. Whoever made it chooses the names.
+/// Whether a backup may have an entry of this name. The names become paths, and whoever made the file chose them, so no
+/// others are accepted.
 fn is_known(name: &str) -> bool {
     is_a_state(name) || module_of(name).is_some()
 }
@@ -503,8 +515,8 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Makes the entries of a backup in `folder` the beginning of a new machine, whose only member is the host `founder`.
-/// Its log continues after the backup's index, or after `after` if that is higher: then its window of events begins there too.
-/// Returns the modules, which the cluster must get before the machine starts.
+/// Its log continues after the backup's index, or after `after` if that is higher: then its window of events begins
+/// there too. Returns the modules, which the cluster must get before the machine starts.
 ///
 /// # Errors
 ///
@@ -525,7 +537,8 @@ pub fn found(
     Ok(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, folder.join(&file.name)))).collect())
 }
 
-/// Replaces the origin of the newest release by `mark`, in a state that [`found`] has prepared. The next release replaces the mark.
+/// Replaces the origin of the newest release by `mark`, in a state that [`found`] has prepared. The next release
+/// replaces the mark.
 ///
 /// # Errors
 ///
@@ -542,6 +555,7 @@ pub fn mark_unreleased(folder: &Path, mark: u64) -> Result<(), MachineFault> {
     File::open(&path).and_then(|file| file.sync_all()).map_err(|e| file_fault("sync", &path, e))
 }
 
+/// Checks the backup's database, and turns it into the first state of a new log that continues after `index`.
 fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
     let refuse = |why: &str| MachineFault::new(format!("the backup's database is refused: {why}"));
     let database = checked(&folder.join(DATABASE_FILE), info.index)?;
@@ -558,7 +572,8 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
     fence::remove(conn)?;
     crate::modules::steps::forget_all(conn)?;
     if index > info.index {
-        // A subscriber with a position among the skipped indexes has had events that are undone, and must read the state again.
+        // A subscriber with a position among the skipped indexes has had events that are undone, and must read the
+        // state again.
         let mut live = Live::read(conn)?;
         if !live.has_tables {
             live.create(conn)?;
@@ -566,7 +581,8 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
         live.clear_events(conn, index)?;
         live.write(conn)?;
     }
-    // All replicas begin with this state, so this engine continues it. The old hosts' reports mean nothing here.
+    // All replicas begin with this state, so this program's engine continues it. The checkpoints and reports of the old
+    // hosts mean nothing in the new log.
     conn.execute("UPDATE _telegraft_modules SET engine = ?1 WHERE engine <> ''", [engine_name()])
         .and_then(|_| conn.execute("UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1", [index as i64]))
         .and_then(|_| conn.execute_batch("DELETE FROM _telegraft_checkpoints; DELETE FROM _telegraft_reports"))

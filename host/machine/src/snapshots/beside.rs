@@ -32,8 +32,8 @@ pub(crate) struct Beside {
 }
 
 impl Beside {
-    /// Moves the snapshot's database into `dir`, checks that it is a machine's state at the snapshot's index, and returns
-    /// what `load` reads from it.
+    /// Moves the snapshot's database into `dir`, checks that it is a machine's state at the snapshot's index, and
+    /// returns what `load` reads from it.
     pub(crate) fn write<T>(
         dir: &Path,
         snapshot: &Snapshot,

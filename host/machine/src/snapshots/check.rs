@@ -1,5 +1,5 @@
-//! Checks a machine's database, snapshots and kept states for damage, a part at a time. A snapshot reads only what has changed,
-//! so nothing else would notice it before it is too late.
+//! The scrubber: checks a machine's database, snapshots and kept states for damage, a part at a time. A snapshot reads
+//! only what has changed, so without this, damage elsewhere would go unnoticed until the data is needed.
 
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
@@ -22,8 +22,9 @@ pub struct CheckedPart {
     pub chunks: usize,
     /// Number of damaged chunks that were written again from a sound copy.
     pub mended: usize,
-    /// Whether the newest snapshot or a kept state remains damaged. A new snapshot replaces the first. For the second it fails,
-    /// which has the replica rebuilt from another one.
+    /// Whether a new snapshot is needed: the newest snapshot or a kept state remains damaged, or the database has
+    /// changed unseen. A new snapshot replaces a damaged one. With a damaged kept state it fails, and that has the
+    /// replica rebuilt from another one.
     pub needs_snapshot: bool,
 }
 
@@ -47,6 +48,7 @@ struct Stored {
 }
 
 impl Stored {
+    /// Adds the states that were `opened` for an owner, or records the owner as damaged. Other faults are returned.
     fn add(&mut self, owner: Owner, opened: Result<Vec<Arc<State>>, MachineFault>) -> Result<(), MachineFault> {
         match opened {
             Err(fault) if fault.kind == FaultKind::Damaged => {
@@ -96,7 +98,7 @@ impl SnapshotFolder {
         for owner in damaged {
             needs_snapshot |= !matches!(owner, Owner::OlderSnapshot(_));
             match owner {
-                // No further snapshot may share it.
+                // The damaged state is removed, so that no further snapshot links to it.
                 Owner::Kept(list) => remove_database(&list)?,
                 Owner::OlderSnapshot(index) if self.folder_at(index).exists() => self.set_aside(index)?,
                 Owner::OlderSnapshot(_) | Owner::NewestSnapshot => {}
@@ -106,8 +108,8 @@ impl SnapshotFolder {
         Ok(CheckedPart { chunks, mended: checked.mended, needs_snapshot })
     }
 
-    /// Whether a machine whose log begins at `first_index` has a snapshot to be rebuilt from. Mends the snapshots first, also from
-    /// the `live` database if the machine is open.
+    /// Whether a machine whose log begins at `first_index` has a snapshot to be rebuilt from. Mends the snapshots
+    /// first, also from the `live` database if the machine is open.
     ///
     /// # Errors
     ///
@@ -119,7 +121,8 @@ impl SnapshotFolder {
         Ok(self.usable(first_index)?.is_some())
     }
 
-    /// Opens these kept states, and those of all snapshots. Any of them may be removed meanwhile.
+    /// Opens the kept states of the activations `kept_at`, and the states of all snapshots. Any of them may be removed
+    /// meanwhile, and one that cannot be opened counts only if it should still exist.
     fn stored(&self, live: &MachineReader, kept_at: &[Index]) -> Result<Stored, MachineFault> {
         let mut stored = Stored::default();
         let snapshots = self.list()?;

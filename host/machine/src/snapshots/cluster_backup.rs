@@ -158,17 +158,21 @@ impl<W: Write> ClusterWriter<W> {
             current.written += part.len() as u64;
             return self.to.write_all(part);
         }
+        // A tar header needs the entry's size, which follows from the backup's description. So the parts are collected
+        // until that description is complete.
         self.head.extend_from_slice(part);
         let Some(header) = self.head.get(..BLOCK) else { return Ok(()) };
-        let described = tar::Header::from_byte_slice(header).entry_size()?;
-        if ((self.head.len() - BLOCK) as u64) < described.min(INFO_BYTES_MAX) {
+        let info_bytes = tar::Header::from_byte_slice(header).entry_size()?;
+        if ((self.head.len() - BLOCK) as u64) < info_bytes.min(INFO_BYTES_MAX) {
             return Ok(());
         }
         let head = std::mem::take(&mut self.head);
         let info = inspect(&*head).map_err(|bad| io::Error::new(io::ErrorKind::InvalidData, bad))?;
+        // Each file of the backup takes a header block and whole blocks of content, and two blocks of zeros end it.
         let blocks = |bytes: u64| 1 + bytes.div_ceil(BLOCK as u64);
-        let all = info.files.iter().fold(blocks(described) + 2, |sum, file| sum.saturating_add(blocks(file.bytes)));
-        let bytes = all.saturating_mul(BLOCK as u64);
+        let total_blocks =
+            info.files.iter().fold(blocks(info_bytes) + 2, |sum, file| sum.saturating_add(blocks(file.bytes)));
+        let bytes = total_blocks.saturating_mul(BLOCK as u64);
         self.entries += 1;
         self.write_header(&machine_entry(self.entries), bytes)?;
         self.current = Some(Current { info, bytes, written: 0, hasher: Sha256::new() });
@@ -219,6 +223,7 @@ impl<W: Write> ClusterWriter<W> {
         self.to.flush()
     }
 
+    /// Writes a whole entry, padded to full blocks, and adds its line to the sums.
     fn append(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         self.write_header(name, content.len() as u64)?;
         self.sums += &sum_line(Digest::of(content), name);
@@ -279,6 +284,8 @@ fn damaged(why: impl Into<String>) -> BadBackup {
     BadBackup::Damaged(why.into())
 }
 
+/// Reads the entries of a cluster's backup in their order, checks that they fit its contents and its sums, and returns
+/// the contents with the positions of the entries. Only with `verify` are the large entries read and hashed.
 fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterInfo, BadBackup> {
     // Only plain entries: others could be expanded to any size.
     let mut entries = entries.raw(true);
@@ -299,8 +306,8 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     // The name of each entry, and its SHA-256 if it was read.
     let mut sums = vec![(FIRST_ENTRY.to_owned(), Some(Digest::of(&first)))];
     let mut records_at = None;
-    let mut places = Vec::new();
-    let mut logs = Vec::new();
+    let mut machine_places = Vec::new();
+    let mut log_places = Vec::new();
     let contents = loop {
         let entry = next()?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
@@ -310,11 +317,11 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
             verify.then(|| digest_of(entry)).transpose()?
         } else if format == FORMAT_WITH_RECORDS && records_at.is_none() {
             return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
-        } else if name == machine_entry(places.len() + 1) && places.len() < ENTRIES_MAX {
-            places.push(Some(place));
+        } else if name == machine_entry(machine_places.len() + 1) && machine_places.len() < ENTRIES_MAX {
+            machine_places.push(Some(place));
             verify.then(|| verify_machine(entry, &name)).transpose()?
-        } else if name == log_entry(logs.len() + 1) && logs.len() < LOGS_MAX && format == FORMAT_WITH_LOGS {
-            logs.push(Some(place));
+        } else if name == log_entry(log_places.len() + 1) && log_places.len() < LOGS_MAX && format == FORMAT_WITH_LOGS {
+            log_places.push(Some(place));
             verify.then(|| digest_of(entry)).transpose()?
         } else {
             break text_of(entry, CONTENTS_ENTRY)?;
@@ -329,11 +336,12 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     let mut info: ClusterInfo =
         serde_json::from_slice(&contents).map_err(|error| BadBackup::Malformed(CONTENTS_ENTRY, error))?;
     let mut names = BTreeSet::new();
+    // Each entry's place is taken out when a machine names it, so that no two machines can name the same entry.
     for machine in &mut info.machines {
-        let logs_at = machine.logs.iter().map(|number| logs.get_mut(number.wrapping_sub(1))?.take());
+        let logs_at = machine.logs.iter().map(|number| log_places.get_mut(number.wrapping_sub(1))?.take());
         let lacking = || damaged(format!("the log of the machine {:?} is missing", machine.name));
         machine.logs_at = logs_at.collect::<Option<_>>().ok_or_else(lacking)?;
-        match places.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take) {
+        match machine_places.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take) {
             Some((start, bytes)) if bytes == machine.bytes && names.insert(machine.name.clone()) => {
                 machine.start = start
             }
@@ -386,6 +394,8 @@ fn verify_machine<R: Read>(entry: tar::Entry<'_, R>, name: &str) -> Result<Diges
     Ok(Digest(hashed.hasher.finalize().into()))
 }
 
+/// Checks that the `text` of `SHA256SUMS` lists the entries in `sums` in their order, each with its digest if that was
+/// computed.
 fn check_sums(text: &[u8], sums: &[(String, Option<Digest>)]) -> Result<(), BadBackup> {
     let text = String::from_utf8_lossy(text);
     let mut lines = text.lines();

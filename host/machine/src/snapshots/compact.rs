@@ -1,5 +1,5 @@
-//! Copies of a machine's state without free space, and so without the bytes of deleted rows: for backups, and for a replica
-//! that is shrunk. Snapshots keep the pages as they are, so that they can share them.
+//! Copies of a machine's state without free space, and so without the bytes of deleted rows: for backups, and for a
+//! replica that is shrunk. Snapshots keep the pages as they are, so that they can share them.
 
 use std::{path::Path, sync::Arc};
 
@@ -18,12 +18,12 @@ use crate::{
     state::{kept_files, schema::DATABASE_FILE},
 };
 
-/// Copies one of a machine's databases to `to`, if at least `left` bytes of the disk stay free.
+/// Copies one of a machine's databases to `to`, if at least `reserve_bytes` bytes of the disk stay free.
 pub(crate) fn copy_image(
     live: &MachineReader,
     image: Arc<dyn Image>,
     to: &Path,
-    left: u64,
+    reserve_bytes: u64,
     stop: &dyn Fn() -> bool,
 ) -> Result<Compacted, MachineFault> {
     let from = live.connections().keeper().open(image)?;
@@ -32,26 +32,28 @@ pub(crate) fn copy_image(
     let used = || Ok((pragma("page_count")? - pragma("freelist_count")?).saturating_mul(pragma("page_size")?));
     let bytes = used().map_err(|e| fault("cannot ask for the size of the database", e))?;
     database.close()?;
-    check_space(to.parent().unwrap_or(to), bytes.max(0).unsigned_abs(), left)?;
+    check_space(to.parent().unwrap_or(to), bytes.max(0).unsigned_abs(), reserve_bytes)?;
     compact(from.path(), to, stop)
 }
 
-/// Copies the state as of the newest applied entry into the empty folder `to`, while entries are applied. Gives up the kept
-/// states that are damaged. Returns its index and its files, synced; `None` if it was stopped, or the database was replaced.
+/// Copies the state as of the newest applied entry into the empty folder `to`, while entries are applied. Gives up the
+/// kept states that are damaged. Returns its index and its files, synced; `None` if it was stopped, or the database was
+/// replaced.
 pub(super) fn copy_for_backup(
     live: &MachineReader,
     to: &Path,
-    left: u64,
+    reserve_bytes: u64,
     stop: &dyn Fn() -> bool,
 ) -> Result<Option<(Index, Vec<SnapshotFile>)>, MachineFault> {
-    let copy = |image: Arc<dyn Image>, to: &Path| match copy_image(live, image.clone(), to, left, stop)? {
+    // The closure returns false if the copy was stopped.
+    let copy = |image: Arc<dyn Image>, to: &Path| match copy_image(live, image.clone(), to, reserve_bytes, stop)? {
         Compacted::Impossible(why) => {
             // Such a backup is better than none.
             tracing::warn!(
                 why,
                 "a database is backed up with its free space, which may have the bytes of deleted rows"
             );
-            Plain::write(&*image, to, &mut Effort::in_background(left, stop)).map(|()| true)
+            Plain::write(&*image, to, &mut Effort::in_background(reserve_bytes, stop)).map(|()| true)
         }
         ended => Ok(ended == Compacted::Done),
     };

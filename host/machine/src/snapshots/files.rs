@@ -7,8 +7,8 @@
 //! | `kept-N.*` | a [state that is kept](kept_files) for a rollback, shared with the machine by a hard link |
 //! | `info` | a [`SnapshotInfo`]: written last and removed first, so a snapshot without it is incomplete |
 //!
-//! That description names the files as [another host gets them](super::arrival): all states together are one, a [`Bundle`].
-//! Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`in_files`]).
+//! That description names the files as [another host gets them](super::arrival): all states together are one, a
+//! [`Bundle`]. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`in_files`]).
 
 use std::{
     fs::{self, File},
@@ -36,7 +36,8 @@ use crate::state::{
     schema::{self, DATABASE_FILE},
 };
 
-/// The name under which a snapshot's states are sent. The label of its database is 0, and that of a kept state is its index.
+/// The name under which a snapshot's states are sent. The label of its database is 0, and that of a kept state is its
+/// index.
 pub const BUNDLE: &str = "states";
 /// The beginning of a Raft snapshot's data if the state is in files.
 const IN_FILES: &[u8; 8] = b"TGFILES1";
@@ -102,13 +103,13 @@ impl SnapshotFolder {
         &self.store
     }
 
-    /// Checks that the disk has room for a snapshot's files of this size, in bytes, and that `left` bytes stay free.
+    /// Checks that the disk has room for a snapshot's files of this size, in bytes, and that `reserve_bytes` stay free.
     ///
     /// # Errors
     ///
     /// If it has not, or does not say.
-    pub fn check_space(&self, bytes: u64, left: u64) -> Result<(), MachineFault> {
-        check_space(&self.machine, bytes, left)
+    pub fn check_space(&self, bytes: u64, reserve_bytes: u64) -> Result<(), MachineFault> {
+        check_space(&self.machine, bytes, reserve_bytes)
     }
 
     /// Completes a snapshot with its description.
@@ -128,7 +129,8 @@ impl SnapshotFolder {
         write().map_err(|e| file_fault("write", &path, e))?;
         sync_dir(&folder)?;
         sync_dir(&self.folder())?;
-        // The rebuilt database works: its first state has read it from its beginning to its end.
+        // The data that a rebuild has set aside is no longer needed. The rebuilt database works, because its first
+        // snapshot has read all of it.
         remove_folder(&self.machine.join(DAMAGED_FOLDER)).inspect(|()| self.store.note_garbage())
     }
 
@@ -143,14 +145,14 @@ impl SnapshotFolder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(|e| file_fault("list", &folder, e))?,
         };
-        let mut found = Vec::new();
+        let mut snapshots = Vec::new();
         for entry in entries {
             let path = entry.map_err(|e| file_fault("list", &folder, e))?.path();
             let info = fs::read(path.join(INFO_FILE)).ok().and_then(|bytes| SnapshotInfo::decode(&*bytes).ok());
-            found.extend(info);
+            snapshots.extend(info);
         }
-        found.sort_by_key(|info| info.index);
-        Ok(found)
+        snapshots.sort_by_key(|info| info.index);
+        Ok(snapshots)
     }
 
     /// Removes the snapshot at this index.
@@ -217,20 +219,21 @@ impl SnapshotFolder {
         lists.map(|(label, path)| Ok((label, self.store.open(&path)?))).collect()
     }
 
-    /// Moves the machine's database and the snapshots after the index `trusted` out of the way, so that it is rebuilt without
-    /// them.
+    /// Moves the machine's database and the snapshots after the index `trusted` out of the way, so that it is rebuilt
+    /// without them.
     ///
     /// # Errors
     ///
     /// If a file cannot be moved or removed.
     pub fn set_data_aside(&self, trusted: Index) -> Result<(), MachineFault> {
-        // The database comes last: a host that starts without it would rebuild it from any snapshot, and no longer be halted.
+        // The database comes last: a host that starts without it would rebuild it from any snapshot, and no longer be
+        // halted.
         self.list()?.iter().filter(|info| info.index > trusted).try_for_each(|info| self.set_aside(info.index))?;
         self.set_database_aside()
     }
 
-    /// Moves the machine's database out of the way, so that it can be rebuilt. It stays a source of chunks until the machine's next
-    /// snapshot.
+    /// Moves the machine's database out of the way, so that it can be rebuilt. It stays a source of chunks until the
+    /// machine's next snapshot.
     ///
     /// # Errors
     ///
@@ -239,10 +242,12 @@ impl SnapshotFolder {
         aside::move_database(&self.machine, &self.store)
     }
 
-    /// Gives a machine whose database is missing the state of a snapshot, so that a log that begins at `first_index` can bring
-    /// it up to date. First mends the snapshots, and then uses the oldest one: if this replica differs from the others, it began to most probably after that.
-    /// Returns the snapshot's index. `None` if the database exists and is not empty, or if no snapshot can be used: then the machine begins without
-    /// data, and needs the log from its beginning or the state of another host.
+    /// Gives a machine whose database is missing or empty the state of a snapshot, so that a log that begins at
+    /// `first_index` can bring it up to date. First mends the snapshots, and then uses the oldest usable one: if this
+    /// replica differs from the others, the difference most likely began after that snapshot.
+    ///
+    /// Returns the snapshot's index. `None` if the machine has a database, or if no snapshot can be used. In the second
+    /// case the machine begins without data, and needs the log from its beginning or the state of another host.
     ///
     /// # Errors
     ///
@@ -251,9 +256,10 @@ impl SnapshotFolder {
         if !self.machine.exists() || self.has_database() {
             return Ok(None);
         }
-        // An old WAL would be used for the new file.
+        // A leftover WAL is moved away, because SQLite would apply it to the new file.
         self.set_database_aside()?;
-        // The host repeats a rebuild every few seconds, so this comes before the snapshots are read.
+        // The space is checked before the snapshots are read, because the host repeats a failed rebuild every few
+        // seconds.
         if let Some(needed_bytes) = self.unmet_need_of_rebuild(first_index)? {
             let message = format!(
                 "rebuilding the machine's data needs {} MiB of free disk space. Nothing is lost: make room, and the rebuild \
@@ -295,8 +301,9 @@ impl SnapshotFolder {
         Some(changed_at.elapsed().unwrap_or_default())
     }
 
-    /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set aside, and the
-    /// other snapshots and kept states. What remains damaged is found when a snapshot is [chosen](SnapshotFolder::usable).
+    /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set
+    /// aside, and the other snapshots and kept states. What remains damaged is found when a snapshot is
+    /// [chosen](SnapshotFolder::usable).
     pub(super) fn mend(&self, live: Option<&Pinned>) -> Result<(), MachineFault> {
         let snapshots = self.list()?;
         let states: Vec<_> = snapshots.iter().flat_map(|info| self.states_of(info).unwrap_or_default()).collect();
@@ -324,7 +331,8 @@ impl SnapshotFolder {
         fs::metadata(self.machine.join(DATABASE_FILE)).is_ok_and(|file| file.len() > 0)
     }
 
-    /// The oldest undamaged snapshot that a log that begins at `first_index` can follow. `None` if the log needs none.
+    /// The oldest undamaged snapshot from which a log that begins at `first_index` can continue. `None` if there is
+    /// none, or if the log is complete and needs none.
     ///
     /// # Errors
     ///
@@ -363,6 +371,8 @@ impl SnapshotFolder {
         self.passes(info, |_| Ok(true))
     }
 
+    /// Whether all files of a snapshot are sound: its whole databases have their digests, and its states pass `check`.
+    /// Logs the first file that is not.
     fn passes(&self, info: &SnapshotInfo, check: impl Fn(&[Arc<State>]) -> Result<bool, MachineFault>) -> bool {
         let folder = self.folder_at(info.index);
         info.files.iter().all(|file| {
@@ -401,7 +411,7 @@ impl SnapshotFolder {
             self.store.continue_from(&self.link(&list_in(&from, 0), &new)?)?;
         }
         remove_folder(&new)?;
-        // The database comes last: without it, this begins again.
+        // The database comes last. After a crash before that, it is still missing, so the rebuild begins again.
         sync_dir(&self.machine)?;
         let database = kept_files::open(&self.store, &from.join(DATABASE_FILE))?;
         let mut effort = Effort::at_once().leaving(self.reserve_bytes);
@@ -485,7 +495,8 @@ fn described(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
     Ok(SnapshotFile { name: name.to_owned(), bytes, sha256 })
 }
 
-/// Whether a snapshot or a backup may have a whole database of this name. Other hosts choose the names.
+/// Whether a snapshot or a backup may have a whole database of this name. The names come from other hosts and become
+/// paths, so no others are accepted.
 pub(super) fn is_a_state(name: &str) -> bool {
     name == DATABASE_FILE || kept_files::index_of(name).is_some()
 }

@@ -28,7 +28,8 @@ pub struct Images {
 }
 
 impl Images {
-    /// The newest commit of a machine. Its WAL grows until the result is dropped, and reads fail if its database is replaced.
+    /// The newest commit of a machine. Its WAL grows until the result is dropped, and reads fail if its database is
+    /// replaced.
     ///
     /// # Errors
     ///
@@ -37,8 +38,9 @@ impl Images {
         Images::with(live, live.connections().pin()?)
     }
 
-    /// The same for long work, with neither drawback from feature level 12 on. First stores what has changed since the last
-    /// state, as a snapshot does.
+    /// Like [`Images::pinned`], for long work. First stores what has changed since the last state, as a snapshot does,
+    /// so the WAL does not grow, and replacing the database does no harm. Below feature level 12, it is the same as
+    /// `pinned`.
     ///
     /// # Errors
     ///
@@ -88,7 +90,9 @@ pub(super) fn is_still_kept(live: &MachineReader, at: Index) -> Result<bool, Mac
     Ok(!live.is_retired() && live.read(|database, _| activations::kept(database.host()))?.contains(&at))
 }
 
-/// What was `read` of a kept state; `None` if that is damaged. The data is worth saving without it.
+/// Judges the result of reading the kept state of the activation `at`. Returns `None` if that state is damaged, because
+/// the data is still worth saving without it. If the machine no longer keeps the state, the error tells the caller to
+/// try again.
 pub(super) fn unless_lost<T>(
     live: &MachineReader,
     at: Index,

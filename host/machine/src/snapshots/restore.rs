@@ -54,11 +54,11 @@ impl Core {
         }
         self.reopen()?;
         self.keeper().finish()?;
-        let (beside, loaded) = Beside::write(self.dir(), snapshot, |database| {
+        let (staged, loaded) = Beside::write(self.dir(), snapshot, |database| {
             load(self.compiler(), self.options().modules.as_deref(), database)
         })?;
         watch(Step::Written, self.dir());
-        self.replace(beside, loaded, watch).inspect_err(|fault| self.poison(fault))?;
+        self.replace(staged, loaded, watch).inspect_err(|fault| self.poison(fault))?;
         tracing::info!(index = snapshot.meta.index, term = snapshot.meta.term, "state restored from a snapshot");
         Ok(())
     }
@@ -66,7 +66,7 @@ impl Core {
     /// Steps 2 to 5 of a restoration.
     fn replace(
         &mut self,
-        beside: Beside,
+        staged: Beside,
         loaded: Loaded,
         mut watch: impl FnMut(Step, &Path),
     ) -> Result<(), MachineFault> {
@@ -86,7 +86,7 @@ impl Core {
         }
         files::sync_dir(self.dir())?;
         watch(Step::Closed, self.dir());
-        beside.install(path)?;
+        staged.install(path)?;
         watch(Step::Installed, self.dir());
         let database = Database::open_writer(path)?;
         let meta = schema::read_meta(database.host())?;

@@ -1,5 +1,5 @@
-//! Segments: consecutive committed entries of a machine's log in one file, with the modules that they add. They lead from a
-//! backup to later states. Numbers are big-endian; a *part* is a length in 4 bytes, and that many bytes.
+//! Segments: consecutive committed entries of a machine's log in one file, with the modules that they add. They lead
+//! from a backup to later states. Numbers are big-endian; a *part* is a length in 4 bytes, and that many bytes.
 //!
 //! | bytes | what |
 //! |---|---|
@@ -69,8 +69,8 @@ pub enum BadSegment {
 }
 
 impl Segment {
-    /// The first of the `wanted` entries of a log, which must be committed: as many as fit. `module` returns the bytes of a
-    /// module that an entry adds from the cluster's directory, or `None` if they are not needed.
+    /// The first of the `wanted` entries of a log, which must be committed: as many as fit. `module` returns the bytes
+    /// of a module that an entry adds from the cluster's directory, or `None` if they are not needed.
     ///
     /// # Errors
     ///
@@ -85,8 +85,12 @@ impl Segment {
             .entries(first, (last + 1).min(first + u64::from(ENTRIES_MAX)), FULL_BYTES)
             .and_then(|entries| if entries.is_empty() { Err(StorageError::Unavailable) } else { Ok(entries) })
             .map_err(|e| MachineFault::new(format!("the log cannot be read from entry {first} on")).caused_by(e))?;
-        let previous = (first > log.first_index()).then(|| log.entries(first - 1, first, FULL_BYTES).ok()?.pop());
-        let previous = previous.flatten().map(|entry| Digest::of(&command_of(entry)));
+        let previous = if first > log.first_index() {
+            log.entries(first - 1, first, FULL_BYTES).ok().and_then(|mut entries| entries.pop())
+        } else {
+            None
+        };
+        let previous = previous.map(|entry| Digest::of(&command_of(entry)));
         let mut segment = Self { first, previous, commands: Vec::new(), modules: Vec::new(), shared: Vec::new() };
         let mut bytes = 0;
         for entry in entries {
@@ -117,8 +121,11 @@ impl Segment {
         file.take(BYTES_MAX).read_to_end(&mut bytes)?;
         let bytes = Bytes::from(bytes);
         let (content, digest) = bytes.split_last_chunk::<32>().ok_or(BadSegment::Damaged)?;
-        let checked = content.strip_prefix(MAGIC).filter(|_| Digest::of(content).0 == *digest);
-        let mut rest = bytes.slice_ref(checked.ok_or(BadSegment::Damaged)?);
+        let after_magic = content.strip_prefix(MAGIC).ok_or(BadSegment::Damaged)?;
+        if Digest::of(content).0 != *digest {
+            return Err(BadSegment::Damaged);
+        }
+        let mut rest = bytes.slice_ref(after_magic);
         let format = match rest.try_get_u32() {
             Ok(format @ (FORMAT | SHARED_FORMAT)) => format,
             Ok(later) => return Err(BadSegment::Later(later)),
@@ -130,6 +137,7 @@ impl Segment {
         Self::parse(rest, format).ok_or(BadSegment::Damaged)
     }
 
+    /// Parses the part of a file after the origin; `None` if it is malformed.
     fn parse(mut rest: Bytes, format: u32) -> Option<Self> {
         let first = rest.try_get_i64().ok().filter(|first| *first > 0)?.unsigned_abs();
         let previous = take_part(&mut rest)?;
@@ -204,13 +212,14 @@ impl Segment {
         self.commands().any(|(_, command)| matches!(command.body, Some(Body::SetRoute(_) | Body::Delivery(_))))
     }
 
-    /// The digest of the command of an entry, or of the one before the first. Commands have a time and random bytes, so it
-    /// tells apart two logs that continue from the same state.
+    /// The digest of the command of an entry, or of the one before the first. Commands have a time and random bytes, so
+    /// it tells apart two logs that continue from the same state.
     #[must_use]
     pub fn digest_at(&self, index: Index) -> Option<Digest> {
         match index.checked_sub(self.first) {
             Some(at) => self.commands.get(at as usize).map(|command| Digest::of(command)),
-            None => self.previous.filter(|_| index + 1 == self.first),
+            None if index + 1 == self.first => self.previous,
+            None => None,
         }
     }
 
@@ -255,6 +264,7 @@ fn put_part(file: &mut Vec<u8>, part: &[u8]) {
     file.put_slice(part);
 }
 
+/// Takes a length and that many bytes from the front of `rest`; `None` if it has too few.
 fn take_part(rest: &mut Bytes) -> Option<Bytes> {
     let length = rest.try_get_u32().ok()? as usize;
     (length <= rest.len()).then(|| rest.split_to(length))

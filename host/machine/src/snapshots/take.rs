@@ -31,39 +31,45 @@ enum DamagedKept {
 
 impl SnapshotFolder {
     /// Stores the state as of the newest applied entry, while entries are applied. The snapshot is complete only after
-    /// [`SnapshotFolder::complete`], which needs the entry's term and the members of that time. Returns `None` if it must be
-    /// tried again: a rollback removed a kept state meanwhile, or the machine's database was replaced.
+    /// [`SnapshotFolder::complete`], which needs the entry's term and the members of that time. Returns `None` if it
+    /// must be tried again: a rollback removed a kept state meanwhile, or the machine's database was replaced.
     ///
     /// # Errors
     ///
-    /// If a file cannot be written, if fewer than `left` bytes of the disk would stay free, or if the database or a kept state is
-    /// damaged.
-    pub fn take(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, left, DamagedKept::Fail)
+    /// If a file cannot be written, if fewer than `reserve_bytes` of the disk would stay free, or if the database or a
+    /// kept state is damaged.
+    pub fn take(&self, live: &MachineReader, reserve_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, reserve_bytes, DamagedKept::Fail)
     }
 
-    /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be rebuilt from
-    /// another one.
+    /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be
+    /// rebuilt from another one.
     ///
     /// # Errors
     ///
     /// As for [`SnapshotFolder::take`], except for kept states.
-    pub fn take_undamaged(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, left, DamagedKept::GiveUp)
+    pub fn take_undamaged(
+        &self,
+        live: &MachineReader,
+        reserve_bytes: u64,
+    ) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, reserve_bytes, DamagedKept::GiveUp)
     }
 
+    /// Writes a snapshot into a temporary folder, and renames that after its index.
     fn take_with(
         &self,
         live: &MachineReader,
-        left: u64,
+        reserve_bytes: u64,
         if_damaged: DamagedKept,
     ) -> Result<Option<SnapshotInfo>, MachineFault> {
         let new = self.folder().join(NEW_FOLDER);
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
-        let filled = self.fill(live, &new, if_damaged, &mut Effort::in_background(left, &|| live.is_retired()));
+        let filled =
+            self.fill(live, &new, if_damaged, &mut Effort::in_background(reserve_bytes, &|| live.is_retired()));
         let Ok(Some(info)) = filled else {
-            // Otherwise the next attempt removes it.
+            // If the removal fails, the next attempt removes the folder.
             let _ = remove_folder(&new);
             return filled;
         };
@@ -74,7 +80,8 @@ impl SnapshotFolder {
         Ok(Some(info))
     }
 
-    /// Writes and syncs the files of a snapshot in the empty folder `to`.
+    /// Writes and syncs the files of a snapshot in the empty folder `to`. `None` if it must be tried again, as for
+    /// [`SnapshotFolder::take`].
     fn fill(
         &self,
         live: &MachineReader,
@@ -83,7 +90,8 @@ impl SnapshotFolder {
         effort: &mut Effort<'_>,
     ) -> Result<Option<SnapshotInfo>, MachineFault> {
         let keeper = live.connections().keeper();
-        // What has changed is known only since an earlier commit.
+        // The unwritten kept states are stored first. What has changed is known only relative to an earlier commit, so
+        // states must be stored in their order.
         keeper.wait()?;
         let pinned = live.connections().pin()?;
         let mut write = || {
@@ -124,7 +132,9 @@ impl SnapshotFolder {
         Ok(Some(SnapshotInfo { index, files, database_bytes, ..SnapshotInfo::default() }))
     }
 
-    /// Links a kept state into a snapshot's folder. If there is a `newer` state, a whole database first becomes a state like it.
+    /// Links the kept state of the activation `at` into the snapshot's folder `to`. `newer` is the state that was
+    /// stored last, or `None` if states share no chunks yet. With one, a kept state that is still a whole database is
+    /// first converted into a state that shares its chunks, and becomes `newer` for the next one.
     fn add_kept(
         &self,
         live: &MachineReader,
@@ -136,7 +146,7 @@ impl SnapshotFolder {
         let keeper = live.connections().keeper();
         let plain = kept_files::path(&self.machine, at);
         if plain.exists() && !kept_files::is_lost(&plain) {
-            // New hashes would hide its damage.
+            // The whole database is checked first, because the new hashes of its chunks would hide any damage.
             let image = keeper.checked(at)?;
             if let Some(newer) = newer {
                 *newer = self.store().add(&*image, newer, &list_in(&self.machine, at), effort)?;

@@ -68,7 +68,8 @@ impl ActiveModule {
         self.service.is_query(method)
     }
 
-    /// Whether a method answers an HTTP route. The module relies on the host's check of the signature, so no client may call it.
+    /// Whether a method answers an HTTP route. The module relies on the host's check of the signature, so no client may
+    /// call it.
     #[must_use]
     pub fn answers_route(&self, method: &str) -> bool {
         self.service.method(method).is_some_and(|one| one.input == telegraft_proto::route::REQUEST)

@@ -1,5 +1,5 @@
-//! When a module gets an alarm or a result again after it has failed with it, and when that is parked. The column `due_us` of
-//! their tables orders them; a parked one has the largest value there.
+//! When a module gets an alarm or a result again after it has failed with it, and when that is parked. The column
+//! `due_us` of their tables orders them; a parked one has the largest value there.
 
 use telegraft_ports::{Cause, Rejection, cut};
 
@@ -12,7 +12,8 @@ const FIRST_PAUSE_US: u64 = 1_000_000;
 /// Maximum size of the text that says why an attempt failed, in bytes.
 const FAILURE_BYTES_MAX: usize = 512;
 
-/// A time as the column `due_us` has it. It is never 0, which stands for a parked one in lists.
+/// A time as the column `due_us` stores it. The value is never [`PARKED`], and never 0, which stands for "parked" in
+/// lists.
 pub(crate) fn due(time_us: u64) -> i64 {
     i64::try_from(time_us).unwrap_or(PARKED).clamp(1, PARKED - 1)
 }
@@ -33,7 +34,8 @@ impl Attempts {
 
     /// An attempt has failed at this time, after so many `earlier` ones.
     pub(crate) fn failed(earlier: u32, now_us: u64, rejection: &Rejection) -> Self {
-        // Each further attempt would crash the hosts again.
+        // An entry is skipped because it has crashed the hosts. Each further attempt would do so again, so it is parked
+        // at once.
         let failures = if rejection.cause == Cause::Skipped { ALARM_ATTEMPTS_MAX } else { earlier.saturating_add(1) };
         let is_parked = failures >= ALARM_ATTEMPTS_MAX;
         let due_us = if is_parked { PARKED } else { due(now_us.saturating_add(FIRST_PAUSE_US << earlier)) };

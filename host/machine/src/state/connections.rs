@@ -1,8 +1,8 @@
 //! The database connections of readers, and what they keep from one read to the next.
 //!
-//! As long as nothing is written, a connection keeps its read transaction, and the instance of a module whose activation
-//! allows reuse ([`View`]). The writer ends all views before it begins a transaction. So a view always has the newest state,
-//! and never keeps a WAL checkpoint from copying a commit.
+//! As long as nothing is written, a connection keeps its read transaction, and the instance of a module whose
+//! activation allows reuse ([`View`]). The writer ends all views before it begins a transaction. So a view always has
+//! the newest state, and never keeps a WAL checkpoint from copying a commit.
 
 use std::{
     path::{Path, PathBuf},
@@ -39,10 +39,12 @@ pub(crate) struct View {
 pub(crate) struct Taken {
     pub database: Box<Database>,
     pub view: Option<View>,
+    /// The period in which the connection was taken. Its view is kept only if that period still lasts.
     pub since: Quiet,
 }
 
-/// Names a time in which the writer has no transaction; `None` while it has one.
+/// Identifies a period between two transactions of the writer, by the number of commits before it. Holds `None` while
+/// the writer has a transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct Quiet(Option<u64>);
 
@@ -109,7 +111,8 @@ impl Connections {
         self.keeper.pin()
     }
 
-    /// The state before the activation at `at`, after reading all of it. Mends it from the database if that helps.
+    /// The state before the activation at `at`, after checking all of it. If the check fails, tries to repair the
+    /// state's chunks from the live database, and checks again.
     pub(crate) fn kept_state(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
         self.keeper.checked(at).or_else(|fault| {
             let store = self.keeper.store();
@@ -130,12 +133,15 @@ impl Connections {
         alone
     }
 
-    /// Like [`Self::keep_out`], but asks no read to end, and gives up if they take longer than `patience`.
-    pub(crate) fn try_keep_out(&self, patience: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.gate
-            .try_write_for(patience)
-            .filter(|_| !self.keeper.has_pins())
-            .inspect(|_| self.idle().connections.clear())
+    /// Like [`Self::keep_out`], but asks no read to end, and ends no pin. Returns `None` if the running reads take
+    /// longer than `timeout`, or if a commit is pinned.
+    pub(crate) fn try_keep_out(&self, timeout: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
+        let guard = self.gate.try_write_for(timeout)?;
+        if self.keeper.has_pins() {
+            return None;
+        }
+        self.idle().connections.clear();
+        Some(guard)
     }
 
     /// Whether the writing half waits for all reads to end.
@@ -169,7 +175,8 @@ impl Connections {
     /// Lets connections keep their views again. Called when a commit is published.
     pub(crate) fn end_writing(&self) {
         let mut idle = self.idle();
-        (idle.is_writing, idle.commits) = (false, idle.commits + 1);
+        idle.is_writing = false;
+        idle.commits += 1;
     }
 
     /// Takes an idle connection, or opens a new one.
@@ -185,15 +192,19 @@ impl Connections {
         Ok(Taken { database, view, since })
     }
 
-    /// Opens a connection to the writer's database, and to no other one that has got its path.
+    /// Opens a connection to the writer's database. Fails if another folder has taken the place of the machine's
+    /// folder, because the connection would then read another database.
     fn open(&self) -> Result<Database, MachineFault> {
-        // The first check keeps SQLite from creating files in another folder. The second one covers a change in between.
+        // The first check keeps SQLite from creating files in another folder. The second one covers a change in
+        // between.
         self.check_folder()?;
         let database = Database::open_reader(&self.path)?;
         self.check_folder()?;
         Ok(database)
     }
 
+    /// Fails if the path of the machine's folder now leads to another folder than the one in which the writer has
+    /// opened the database.
     fn check_folder(&self) -> Result<(), MachineFault> {
         let folder = self.keeper.dir();
         match (self.writers_folder, FolderId::at(folder)) {
@@ -213,7 +224,9 @@ impl Connections {
             return Ok(());
         }
         // A statement that runs out of memory ends the transaction.
-        view.take_if(|_| database.host().is_autocommit());
+        if database.host().is_autocommit() {
+            view = None;
+        }
         let mut idle = self.idle();
         if view.is_some() && (since.0.is_none() || since.0 != idle.quiet().0) {
             drop(idle);

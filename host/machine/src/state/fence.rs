@@ -1,8 +1,8 @@
-//! The machine's fence: the lowest epoch with which a call by its name is carried out. An entry raises it before the machine
-//! loses its name, so that hosts which still know the old name cannot use it.
+//! The machine's fence: the lowest epoch with which a call by its name is carried out. An entry raises it before the
+//! machine loses its name, so that hosts which still know the old name cannot use it.
 //!
-//! The fence belongs to one log. Snapshots and backups have it, because the entries after them must get the same outcomes. A
-//! machine that is restored from a backup begins without it.
+//! The fence belongs to one log. Snapshots and backups have it, because the entries after them must get the same
+//! outcomes. A machine that is restored from a backup begins without it.
 
 use rusqlite::Connection;
 use telegraft_ports::MachineFault;

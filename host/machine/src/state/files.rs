@@ -13,6 +13,25 @@ pub(crate) const ROW_BYTES: u64 = 512;
 /// Number of rows that are in memory at once.
 const PAGE_ROWS: usize = 1_000;
 
+/// The index and the time of an entry, which a file's row gets when its state changes.
+#[derive(Clone, Copy)]
+pub(crate) struct EntryStamp {
+    pub index: Index,
+    pub time_us: u64,
+}
+
+impl EntryStamp {
+    /// The stamp of a row that expires `lasts_us` after this entry. The time in such a row is that of its expiry.
+    pub(crate) fn expiring_after(self, lasts_us: u64) -> Self {
+        Self { time_us: self.time_us.saturating_add(lasts_us), ..self }
+    }
+
+    /// The row of `file` in another state, with this stamp.
+    pub(crate) fn move_file(self, file: StoredFile, state: FileState) -> StoredFile {
+        file.moved(state, self.index, self.time_us)
+    }
+}
+
 /// A summary of a machine's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileTotals {
@@ -29,7 +48,7 @@ impl FileTotals {
             if !stored_files::has_tables(conn)? {
                 return Ok(Self::default());
             }
-            let first = |state| stored_files::list(conn, state, (0, ""), 1).map(|all| all.first().map(|it| it.time_us));
+            let first = |state| stored_files::list(conn, state, 0, "", 1).map(|all| all.first().map(|it| it.time_us));
             let expires_us = first(FileState::Reserved)?.into_iter().chain(first(FileState::Uploaded)?).min();
             let mut totals = Self { expires_us, has_tables: true, ..Self::default() };
             for state in FileState::ALL {
@@ -70,30 +89,32 @@ impl FileTotals {
     }
 }
 
-/// Attaches exactly the files that were attached before the activation `at`, whose kept state the machine has again. All rows
-/// stay, because only they tell of the bytes. `entry` has the rollback's index and time.
-pub(crate) fn put_back(conn: &Connection, at: Index, entry: (Index, u64)) -> Result<(), MachineFault> {
-    move_all(conn, (FileState::Attached, FileState::Deleted), entry, |file| file.attached_index >= at)?;
-    move_all(conn, (FileState::Kept, FileState::Attached), entry, |file| file.was_attached_before(&[at]))
+/// For a rollback to the state kept at the activation `at`: attaches exactly the files that were attached before that
+/// activation. No row is removed, because the rows are the only record of which stored bytes exist.
+pub(crate) fn put_back(conn: &Connection, at: Index, entry: EntryStamp) -> Result<(), MachineFault> {
+    move_all(conn, FileState::Attached, FileState::Deleted, entry, |file| file.attached_index >= at)?;
+    move_all(conn, FileState::Kept, FileState::Attached, entry, |file| file.was_attached_before(&[at]))
 }
 
-/// Deletes the files that no state of the activations `kept` needs. They get the time of `entry`, because a backup from before it
-/// can still be rolled back.
-pub(crate) fn release(conn: &Connection, kept: &[Index], entry: (Index, u64)) -> Result<(), MachineFault> {
-    move_all(conn, (FileState::Kept, FileState::Deleted), entry, |file| !file.was_attached_before(kept))
+/// Deletes the files that no state of the activations `kept` needs. They get the time of `entry`, because a backup from
+/// before it can still be rolled back.
+pub(crate) fn release(conn: &Connection, kept: &[Index], entry: EntryStamp) -> Result<(), MachineFault> {
+    move_all(conn, FileState::Kept, FileState::Deleted, entry, |file| !file.was_attached_before(kept))
 }
 
+/// Moves those files of the state `from` to the state `to` for which `moves` is true.
 fn move_all(
     conn: &Connection,
-    (from, to): (FileState, FileState),
-    entry: (Index, u64),
+    from: FileState,
+    to: FileState,
+    entry: EntryStamp,
     moves: impl Fn(&StoredFile) -> bool,
 ) -> Result<(), MachineFault> {
     sql("the files", || {
-        let mut page = stored_files::list(conn, from, (0, ""), PAGE_ROWS)?;
+        let mut page = stored_files::list(conn, from, 0, "", PAGE_ROWS)?;
         while let Some(last) = page.last() {
-            let next = stored_files::list(conn, from, (last.time_us, &last.id), PAGE_ROWS)?;
-            page.into_iter().filter(&moves).try_for_each(|file| stored_files::put(conn, &file.moved(to, entry)))?;
+            let next = stored_files::list(conn, from, last.time_us, &last.id, PAGE_ROWS)?;
+            page.into_iter().filter(&moves).try_for_each(|file| stored_files::put(conn, &entry.move_file(file, to)))?;
             page = next;
         }
         Ok(())

@@ -161,8 +161,8 @@ pub(crate) fn newest(conn: &Connection, limit: usize) -> Result<Vec<HistoryRecor
     })
 }
 
-/// The newest entry that may have removed modules; 0 if there is none. If the history has lost lines, that is at least the
-/// entry of its oldest one.
+/// The newest entry that may have removed modules; 0 if there is none. If the history has lost lines, that is at least
+/// the entry of its oldest one.
 pub(crate) fn modules_removed(conn: &Connection) -> Result<Index, MachineFault> {
     sql("the history", || {
         let newest = "SELECT coalesce(max(at) FILTER (WHERE what = ?1), CASE WHEN count(*) >= ?2 THEN min(at) END, 0) \

@@ -1,8 +1,9 @@
 //! [`Keeper`] owns a machine's earlier states: its pinned commits, and the states that are kept for rollbacks.
 //!
-//! An activation does not wait until its state is written. It pins the last commit, and syncs that commit's position to a
-//! [file](kept_files). A queued job then takes the state, and removes the file. The pin keeps all later commits in the WAL, so
-//! after a crash the database still has the state, and it is pinned again before anything else opens the database.
+//! An activation does not wait until its state is written. It pins the last commit, and syncs that commit's position to
+//! a [file](kept_files). A queued job then takes the state, and removes the file. The pin keeps all later commits in
+//! the WAL, so after a crash the database still has the state, and it is pinned again before anything else opens the
+//! database.
 
 use std::{
     collections::BTreeMap,
@@ -36,18 +37,20 @@ pub(crate) const SPACE_LEFT_BYTES: u64 = 32 << 20;
 const OPENED_FOLDER: &str = "opened";
 /// Pause before another attempt to write a state, unless the last one took longer.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Time without a step after which operators are told.
+/// Time without progress in writing a state after which operators get a warning.
 const STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// Threads that write states. So many that a few large or stalled machines hold up no others.
 const THREADS_MAX: usize = 32;
-/// While so many are busy, an activation writes a state of up to [`SMALL_BYTES`] itself. Each pin holds a connection with its
-/// files, and a rollout over thousands of small machines would add them faster than they end.
+/// While this many threads are busy, an activation writes a state of up to [`SMALL_BYTES`] itself, instead of queuing
+/// it. Each pin holds a connection with its open files, and a rollout over thousands of small machines would otherwise
+/// add pins faster than they end.
 const SMALL_THREADS_MAX: usize = 4;
 const SMALL_BYTES: u64 = 4 << 20;
 
 /// Has one valid job for each machine with unwritten states.
 static QUEUE: Queue = Queue::new("tg-keep", THREADS_MAX);
 
+/// Owns one machine's pinned commits, and writes and finds the states that it keeps for rollbacks.
 pub(crate) struct Keeper {
     dir: PathBuf,
     file: Arc<Watched>,
@@ -79,8 +82,9 @@ struct Unwritten {
     stepped: Option<Instant>,
 }
 
-/// Ends a machine's pins when it is dropped. That must be after its writer: the last connection that closes would copy the WAL
-/// over the unwritten states, unless it can only read.
+/// Ends a machine's pins when it is dropped. It must be dropped after the writer's connection. When the last connection
+/// closes, SQLite copies the WAL into the database, over the unwritten states, unless that connection is read-only, as
+/// a pin's is.
 pub(crate) struct Keeping(pub Arc<Keeper>);
 
 impl Drop for Keeping {
@@ -140,6 +144,7 @@ impl Keeper {
         Pinned::newest(&self.file).map(|pinned| self.register(pinned))
     }
 
+    /// Remembers a pin, so that [`Self::end_pins`] can end it.
     fn register(&self, pinned: Pinned) -> Arc<Pinned> {
         let pinned = Arc::new(pinned);
         let mut pins = self.pins.lock();
@@ -165,17 +170,22 @@ impl Keeper {
 
 /// Writing kept states.
 impl Keeper {
-    /// The most disk space that keeping a commit takes, in bytes. Looks at what has changed only if all of it exceeds `room`.
+    /// An upper bound on the disk space that keeping the commit `pinned` takes, in bytes. That is the database's size.
+    /// Only if this exceeds `room`, and states share chunks, is the tighter bound computed from the chunks that have
+    /// changed. A trial's overlay needs no space.
     pub(crate) fn bytes_to_keep(
         &self,
         pinned: &Pinned,
         options: &MachineOptions,
         room: u64,
     ) -> Result<u64, MachineFault> {
-        match pinned.bytes() {
-            _ if self.file.base().is_some() => Ok(0),
-            all if all <= room || !options.shares_chunks() => Ok(all),
-            _ => self.store.bytes_to_take(pinned),
+        let database_bytes = pinned.bytes();
+        if self.file.base().is_some() {
+            Ok(0)
+        } else if database_bytes <= room || !options.shares_chunks() {
+            Ok(database_bytes)
+        } else {
+            self.store.bytes_to_take(pinned)
         }
     }
 
@@ -185,11 +195,13 @@ impl Keeper {
         first.map_or(0, |pinned| self.bytes_to_keep(&pinned, options, 0).unwrap_or_else(|_| pinned.bytes()))
     }
 
-    /// Keeps the last commit for the activation at `at`.
+    /// Keeps the last commit as the state before the activation at `at`. Usually this only pins the commit, and queues
+    /// a job that writes it.
     pub(crate) fn keep(self: &Arc<Self>, at: Index, options: &MachineOptions) -> Result<(), MachineFault> {
         let keep = || {
             let pinned = self.pin()?;
             let path = kept_files::path(&self.dir, at);
+            // A trial's overlay writes no files for its kept states.
             if self.file.base().is_some() {
                 self.forks.lock().insert(at, fork(&pinned, &mut Effort::at_once())?);
                 return Ok(());
@@ -201,13 +213,16 @@ impl Keeper {
             if options.host.is_none() || (pinned.bytes() <= SMALL_BYTES && QUEUE.busy_threads() >= SMALL_THREADS_MAX) {
                 return self.write(at, &pinned, &mut Effort::at_once());
             }
+            // The position is durable before the activation goes on, so that the state can be pinned again after a
+            // crash.
             let path = path.with_extension(PINNED);
             let written = fs::write(&path, pinned.position().encode()).and_then(|()| File::open(&path)?.sync_all());
             written.map_err(|e| file_fault("write", &path, e))?;
             sync_dir(&self.dir)?;
             self.write_later(at, pinned, options)
         };
-        // An entry whose transaction was lost is applied again.
+        // The state is pinned already if the activation's transaction was aborted, and the entry is being applied
+        // again.
         if self.unwritten.lock().states.contains_key(&at) {
             return Ok(());
         }
@@ -218,7 +233,8 @@ impl Keeper {
         })
     }
 
-    /// Continues with the states that were unwritten when the machine was last open. Call this before its writer is opened.
+    /// Continues with the states that were unwritten when the machine was last open. Call this before its writer is
+    /// opened.
     pub(crate) fn resume(self: &Arc<Self>, options: &MachineOptions) -> Result<(), MachineFault> {
         let files = kept_files::all_in(&self.dir)?.into_iter();
         for (at, path) in files.filter(|(_, path)| path.extension().is_some_and(|extension| extension == PINNED)) {
@@ -231,11 +247,15 @@ impl Keeper {
         Ok(())
     }
 
-    /// `None` if the state is written, or lost, or if a power loss has undone its activation.
+    /// Pins the state before the activation at `at` again, from the position in the file `path`. `None` if the state is
+    /// written already, or is lost, or if a power loss has undone its activation.
     fn pin_again(&self, at: Index, path: &Path) -> Result<Option<Arc<Pinned>>, MachineFault> {
         let position = Position::decode(&fs::read(path).map_err(|e| file_fault("read", path, e))?);
         let is_written = kept_files::in_either_form(kept_files::path(&self.dir, at)).exists();
-        let Some(position) = position.filter(|_| !is_written && self.file.path().exists()) else { return Ok(None) };
+        let Some(position) = position else { return Ok(None) };
+        if is_written || !self.file.path().exists() {
+            return Ok(None);
+        }
         let Some(pinned) = Pinned::again(&self.file, position)?.map(|pinned| self.register(pinned)) else {
             return Ok(None);
         };
@@ -248,12 +268,14 @@ impl Keeper {
         }
     }
 
+    /// Stores a pinned commit as the kept state of the activation `at`, and removes the file with its position.
     fn write(&self, at: Index, pinned: &Pinned, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
         let path = kept_files::path(&self.dir, at);
         self.store.take(pinned, Some(&path.with_extension(EXTENSION)), effort)?;
         remove_database(&path.with_extension(PINNED))
     }
 
+    /// Queues a job that writes the pinned state of the activation `at` in the background.
     fn write_later(
         self: &Arc<Self>,
         at: Index,
@@ -261,27 +283,28 @@ impl Keeper {
         options: &MachineOptions,
     ) -> Result<(), MachineFault> {
         // The state may use most of the reserve: until it is written, the WAL only grows.
-        let left = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
+        let reserve_bytes = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
         let keeper = Arc::downgrade(self);
         let mut unwritten = self.unwritten.lock();
         let job = unwritten.job + 1;
         unwritten.states.insert(at, pinned);
-        unwritten.left = left;
+        unwritten.left = reserve_bytes;
         let no_thread = |e| MachineFault::new("no thread can be started").of_kind(FaultKind::Exhausted).caused_by(e);
         QUEUE.add(move || keeper.upgrade()?.take_turn(job)).map_err(no_thread)?;
         unwritten.job = job;
         Ok(())
     }
 
-    /// Runs a job of the queue. Returns the pause before its next turn, if states are left.
+    /// Runs the queue's job with the number `job`, unless a newer job has replaced it. Returns the pause before the job
+    /// must run again; `None` if no states are left for it.
     fn take_turn(&self, job: u64) -> Option<Duration> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut unwritten = self.unwritten.lock();
         if unwritten.job != job {
             return None;
         }
         self.write_all(&mut unwritten);
-        (!unwritten.states.is_empty()).then(|| RETRY_PAUSE.max(begun.elapsed()))
+        (!unwritten.states.is_empty()).then(|| RETRY_PAUSE.max(started_at.elapsed()))
     }
 
     /// Writes states until none is left or one fails, unless another thread is doing so.
@@ -289,34 +312,41 @@ impl Keeper {
         while unwritten.writing.is_none()
             && let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone()))
         {
-            let left = unwritten.left;
+            let reserve_bytes = unwritten.left;
             let stop = || {
                 self.unwritten.lock().stepped = Some(Instant::now());
                 pinned.has_ended()
             };
-            let write = || self.write(at, &pinned, &mut Effort::in_background(left, &stop));
+            let write = || self.write(at, &pinned, &mut Effort::in_background(reserve_bytes, &stop));
             unwritten.writing = Some(at);
-            let failure = MutexGuard::unlocked(unwritten, write).err().filter(|_| !pinned.has_ended());
+            // A state whose pin has ended is no longer wanted, so its failure does not count.
+            let failure = match MutexGuard::unlocked(unwritten, write) {
+                Err(fault) if !pinned.has_ended() => Some(fault),
+                _ => None,
+            };
             unwritten.writing = None;
             unwritten.stepped = None;
             self.changed.notify_all();
             if let Some(fault) = &failure {
                 tracing::warn!(dir = %self.dir.display(), at, error = %chain(fault), "a state cannot be kept for a rollback yet");
             }
-            // After damage, the next snapshot finds the state missing, and the machine is rebuilt.
+            // A damaged state is given up instead of retried. The next snapshot then finds it missing, and the machine
+            // is rebuilt.
             unwritten.failure = failure.filter(|fault| fault.kind != FaultKind::Damaged || self.give_up(at).is_err());
             if unwritten.failure.is_some() {
                 return;
             }
             if unwritten.states.remove(&at).is_some() && pinned.has_ended() {
-                // It is no longer wanted, but may just have got its file. After a failure, the next start removes that.
+                // The state is no longer wanted, but may just have got its file. If the removal fails, the next start
+                // removes the file.
                 let _ = kept_files::remove(&self.dir, at);
                 self.store.note_garbage();
             }
         }
     }
 
-    /// Removes a state's position. That must not outlive its pin while the writer is open: later pages would be mixed into it.
+    /// Removes the file with a state's position in the WAL. That file must not outlive the pin while the writer is
+    /// open, or the next start would pin a state into which later pages are mixed.
     fn give_up(&self, at: Index) -> Result<(), MachineFault> {
         remove_database(&kept_files::path(&self.dir, at).with_extension(PINNED))?;
         sync_dir(&self.dir)
@@ -340,8 +370,8 @@ impl Keeper {
         Some(format!("the state for a rollback cannot be written yet, so the database's write-ahead log grows: {why}"))
     }
 
-    /// Waits until all kept states have their files, or one cannot be written. Writes those that are only queued, so it never
-    /// waits for other machines.
+    /// Waits until all kept states have their files, or one cannot be written. Writes those that are only queued, so it
+    /// never waits for other machines.
     pub(crate) fn wait(&self) -> Result<(), MachineFault> {
         let mut unwritten = self.unwritten.lock();
         self.changed.wait_while(&mut unwritten, |unwritten| unwritten.writing.is_some() && unwritten.failure.is_none());

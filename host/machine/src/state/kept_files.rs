@@ -92,8 +92,8 @@ pub(crate) fn is_lost(path: &Path) -> bool {
         && fs::read(path).is_ok_and(|text| text == LOST)
 }
 
-/// Writes a file that stands for a kept state that no host has any more. Unlike a missing one, it does not count as damage, which
-/// each host would try to repair from the others.
+/// Writes a file that stands for a kept state that no host has any more. Unlike a missing one, it does not count as
+/// damage, which each host would try to repair from the others.
 pub(crate) fn mark_lost(dir: &Path, at: Index) -> Result<(), MachineFault> {
     // It may be a link to the damaged file.
     remove(dir, at)?;

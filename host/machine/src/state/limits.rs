@@ -58,17 +58,17 @@ pub(crate) fn read(conn: &Connection) -> Result<Option<Limits>, MachineFault> {
 }
 
 /// Writes the machine's limits.
-pub(crate) fn write(conn: &Connection, l: &Limits) -> Result<(), MachineFault> {
+pub(crate) fn write(conn: &Connection, limits: &Limits) -> Result<(), MachineFault> {
     let values = [
-        l.fuel,
-        l.memory_bytes,
-        l.sql_steps,
-        l.rows,
-        l.result_bytes,
-        l.reply_bytes,
-        l.value_bytes,
-        l.database_bytes,
-        l.module_bytes,
+        limits.fuel,
+        limits.memory_bytes,
+        limits.sql_steps,
+        limits.rows,
+        limits.result_bytes,
+        limits.reply_bytes,
+        limits.value_bytes,
+        limits.database_bytes,
+        limits.module_bytes,
     ];
     sql("the limits", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_limits VALUES (1, ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)")?

@@ -1,5 +1,5 @@
-//! The marks of imports, which say how far each has come. Their table is created by the first import, so other machines have the
-//! file and the digests that they always had.
+//! The marks of imports, which say how far each has come. Their table is created by the first import, so other machines
+//! have the file and the digests that they always had.
 
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use telegraft_ports::MachineFault;

@@ -1,5 +1,5 @@
-//! What a replica needs of modules beyond their records: compiled code, and the bytes of removed ones. It is kept in memory, so
-//! that a host can look at thousands of machines without opening any.
+//! What a replica needs of modules beyond their records: compiled code, and the bytes of removed ones. It is kept in
+//! memory, so that a host can look at thousands of machines without opening any.
 
 use rusqlite::Connection;
 use telegraft_ports::{Digest, MachineFault};
@@ -11,7 +11,8 @@ use super::{
     schema::{digest_at, sql},
 };
 
-/// Number of activations whose removals are told apart. Hosts compact a log before it has so many.
+/// Number of newest activations for which the removed modules are listed one by one. Hosts compact a log before it has
+/// so many.
 const PRUNINGS_MAX: usize = 32;
 /// Number of uploads that stay compiled while they wait for their activation.
 const WAITING_MAX: i64 = 4;
@@ -43,6 +44,7 @@ impl ModuleNeeds {
     }
 }
 
+/// The modules that should stay compiled, as for [`ModuleNeeds::compiled`].
 fn compiled(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
     sql("the modules", || {
         let mut statement = conn.prepare(
@@ -54,7 +56,8 @@ fn compiled(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
     })
 }
 
-/// The lines of the newest activations that have removed modules, the newest first. Only these have values in their text.
+/// The lines of the newest activations that have removed modules, the newest first. Only these have values in their
+/// text.
 fn prunings(conn: &Connection) -> Result<Vec<(Index, Detail)>, MachineFault> {
     sql("the history", || {
         let mut statement = conn.prepare(

@@ -28,6 +28,7 @@ use super::{
 /// A function that is told of applied entries and their events.
 pub type Listener = Box<dyn Fn(&EventRange) + Send + Sync>;
 
+/// Gives a [`Listener`] the `Debug` that [`Published`] needs.
 struct Listening(Listener);
 
 impl fmt::Debug for Listening {
@@ -47,7 +48,8 @@ pub enum CallChange {
     Routed(u64, Route),
     /// An operator has asked to retry one pending call, or all with 0, of one destination or of all.
     Hurried(u64, String),
-    /// An operator has released the machine.
+    /// An operator has asked to retry pending calls now. The number selects one call, or all if it is 0; the text
+    /// selects a destination, or all if it is empty.
     Released,
     /// A rollback or a snapshot has replaced all calls.
     Replaced,
@@ -125,7 +127,8 @@ impl Published {
         }
     }
 
-    /// The same for calls, up to the entry at `index`. `is_full` says whether the machine's data exceeds its limit.
+    /// Publishes the calls as of the entry at `index`, before its commit, and passes `changes` to the listener.
+    /// `is_full` says whether the machine's data exceeds its limit.
     pub(crate) fn tell_calls(
         &self,
         index: Index,
@@ -133,38 +136,42 @@ impl Published {
         is_full: bool,
         changes: Vec<(Index, CallChange)>,
     ) {
-        let mut told = self.calls.lock();
-        (told.index, told.totals, told.is_full) = (index, totals, is_full);
-        if let Some(listener) = told.listener.as_ref().filter(|_| !changes.is_empty()) {
+        let mut calls = self.calls.lock();
+        calls.index = index;
+        calls.totals = totals;
+        calls.is_full = is_full;
+        if !changes.is_empty()
+            && let Some(listener) = &calls.listener
+        {
             listener(changes);
         }
     }
 
     /// Returns the index after which the listener is told of all changes.
     pub(crate) fn set_call_listener(&self, listener: Option<CallListener>) -> Index {
-        let mut told = self.calls.lock();
-        told.listener = listener;
-        told.index
+        let mut calls = self.calls.lock();
+        calls.listener = listener;
+        calls.index
     }
 
     /// Returns the index after which the listener is told of all changes, until it is dropped.
     pub(crate) fn set_change_listener(&self, listener: Weak<dyn ChangeListener>) -> Index {
-        let mut told = self.changes.lock();
-        told.listener = Some(listener);
-        told.through
+        let mut feed = self.changes.lock();
+        feed.listener = Some(listener);
+        feed.through
     }
 
     /// Returns the listener that must be told of the changes up to this entry, if there is one.
     pub(crate) fn change_listener(&self, through: Index) -> Option<Arc<dyn ChangeListener>> {
-        let mut told = self.changes.lock();
-        told.through = told.through.max(through);
-        told.listener.as_ref()?.upgrade()
+        let mut feed = self.changes.lock();
+        feed.through = feed.through.max(through);
+        feed.listener.as_ref()?.upgrade()
     }
 
     /// The totals of the calls, and whether the machine's data exceeds its limit.
     pub(crate) fn call_totals(&self) -> (CallTotals, bool) {
-        let told = self.calls.lock();
-        (told.totals, told.is_full)
+        let calls = self.calls.lock();
+        (calls.totals, calls.is_full)
     }
 
     pub(crate) fn files(&self) -> FileTotals {
@@ -243,6 +250,7 @@ impl Published {
         self.modules.load_full()
     }
 
+    /// Publishes a commit. The applied index is stored last, so a reader that sees it also sees the other values.
     pub(crate) fn publish(&self, meta: &Meta, active: Option<&Arc<ActiveModule>>) {
         let changed = match (&*self.active.load(), active) {
             (None, None) => false,
@@ -281,7 +289,8 @@ impl Published {
         self.module_needs.load_full()
     }
 
-    /// Publishes the modules. Whoever misses one of them afterwards finds its removal in `needs`.
+    /// Publishes the modules. `needs` is stored first, so a reader that misses a module in the list finds its removal
+    /// there.
     pub(crate) fn list_modules(&self, modules: Vec<Digest>, needs: ModuleNeeds) {
         self.module_needs.store(Arc::new(needs));
         self.modules.store(Arc::new(modules));

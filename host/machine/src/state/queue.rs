@@ -12,6 +12,7 @@ use telegraft_sqlite::THREAD_STACK_BYTES;
 /// Returns the pause after which it must run again, if it must. Its thread serves others meanwhile.
 type Job = Box<dyn FnMut() -> Option<Duration> + Send>;
 
+/// A queue of background jobs, with the threads that run them.
 pub(super) struct Queue {
     thread_name: &'static str,
     threads_max: usize,
@@ -59,9 +60,10 @@ impl Queue {
         self.changed.notify_all();
     }
 
+    /// The loop of a thread: runs each job when it is due, and queues it again if it asks for that.
     fn serve(&self) {
         let mut work = self.work.lock();
-        // A thread ends when each job has another one that waits for it.
+        // A thread ends once there are no more jobs than sleeping threads, each of which will take one.
         while work.jobs.len() > work.sleeping {
             let due = work.jobs[0].0;
             if due > Instant::now() {

@@ -1,15 +1,15 @@
-//! The receipts of writes that have come through a route with a request's id. Senders repeat a webhook for days, and so for far
-//! longer than a session lasts. Only a write that succeeds gets one: after a failure, or a status that asks for it, the
-//! sender's next attempt must run.
+//! The receipts of writes that have come through a route with a request's id. Senders repeat a webhook for days, and so
+//! for far longer than a session lasts. Only a write that succeeds gets one: after a failure, or a status that asks for
+//! it, the sender's next attempt must run.
 //!
 //! | written at | column `id` | column `reply` |
 //! |---|---|---|
 //! | feature level 11 | 16 bytes: a digest of the method, the principal and the request's id | a `RouteResponse` |
 //! | later levels | 32 bytes: `id` and `place` of the `RouteDelivery` | a `RouteReceipt` |
 //!
-//! A request that may or may not be a repetition is refused: running it could apply a write twice, and the stored reply could
-//! acknowledge one that never ran. The `retry_match` of a delivery says how much may differ. Entries of feature level 12 lack it,
-//! and so have the rules of `Exact`, which must not change.
+//! A request that may or may not be a repetition is refused: running it could apply a write twice, and the stored reply
+//! could acknowledge one that never ran. The `retry_match` of a delivery says how much may differ. Entries of feature
+//! level 12 lack it, and so have the rules of `Exact`, which must not change.
 //!
 //! The first receipt creates the table, so other machines have the file and the digests that they always had.
 
@@ -38,7 +38,7 @@ const WHAT: &str = "the receipts of routes";
 
 /// What a caller's `route` says; `None` for a key of feature level 11.
 fn delivery(route: &[u8]) -> Option<RouteDelivery> {
-    (route.len() > OLD_KEY_BYTES).then(|| RouteDelivery::decode(route).unwrap_or_default())
+    if route.len() > OLD_KEY_BYTES { Some(RouteDelivery::decode(route).unwrap_or_default()) } else { None }
 }
 
 fn key(delivery: &RouteDelivery) -> Vec<u8> {
@@ -55,7 +55,8 @@ fn decoded(receipt: &[u8]) -> (RouteDelivery, Bytes) {
     (delivery.unwrap_or_default(), reply)
 }
 
-/// Whether there are receipts of feature level 12. No older kind follows the first of them.
+/// Whether there are receipts in the format of feature level 12. Only the newest receipt is looked at, because none in
+/// the older format is written after the first in the newer one.
 pub(crate) fn has_deliveries(conn: &Connection) -> rusqlite::Result<bool> {
     if !has_receipts_table(conn)? {
         return Ok(false);
@@ -64,39 +65,49 @@ pub(crate) fn has_deliveries(conn: &Connection) -> rusqlite::Result<bool> {
     Ok(newest.query_row([], |row| row.get::<_, Vec<u8>>(0)).optional()?.is_some_and(|key| key.len() > OLD_KEY_BYTES))
 }
 
-/// The reply to a write whose caller has this `route`; `None` if it must run.
+/// Decides whether a write that has come through a route was answered before. `route` is the field of its caller.
+///
+/// Returns `None` if the module must run. Otherwise returns the reply to give instead: that of the first request, or a
+/// refusal if the request may be a repetition, but that is not certain.
 pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, MachineFault> {
     sql(WHAT, || {
         if !has_receipts_table(conn)? {
             return Ok(None);
         }
-        let Some(now) = delivery(route) else {
-            // Its host has not heard of the new level yet. This key would miss a newer receipt, so the sender must try again.
-            let later = || Bytes::from(RouteResponse { status: 503, ..RouteResponse::default() }.encode_to_vec());
-            return Ok(stored(conn, route)?.or(has_deliveries(conn)?.then(later)));
+        let Some(request) = delivery(route) else {
+            // The key is of feature level 11: the request's host has not heard of the new level yet. Such a key would
+            // miss a receipt in the newer format, so once there are any, the sender must try again.
+            let retry_later = || Bytes::from(RouteResponse { status: 503, ..RouteResponse::default() }.encode_to_vec());
+            return Ok(stored(conn, route)?.or(has_deliveries(conn)?.then(retry_later)));
         };
         let refusal = || Bytes::from(reused_id().encode_to_vec());
-        if let Some((then, reply)) = stored(conn, &key(&now))?.as_deref().map(decoded) {
-            return Ok(Some(if has_same_content(&then, &now) { reply } else { refusal() }));
+        // First, a receipt with the same id at the same URL.
+        if let Some((earlier, reply)) = stored(conn, &key(&request))?.as_deref().map(decoded) {
+            return Ok(Some(if has_same_content(&earlier, &request) { reply } else { refusal() }));
         }
+        // Second, receipts with the same id at other URLs, because the route may have moved.
         let mut elsewhere = conn
             .prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3")?;
-        let last = [&now.id[..], &[u8::MAX; 16][..]].concat();
+        let last = [&request.id[..], &[u8::MAX; 16][..]].concat();
         let mut is_refused = false;
-        for receipt in elsewhere.query_map(params![&now.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))? {
-            let (then, reply) = decoded(&receipt?);
-            let may_repeat = may_have_moved(&then, &now) && has_same_content(&then, &now);
-            if is_retry_under_another_path(&then, &now, may_repeat) {
+        for receipt in
+            elsewhere.query_map(params![&request.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))?
+        {
+            let (earlier, reply) = decoded(&receipt?);
+            let may_repeat = may_have_moved(&earlier, &request) && has_same_content(&earlier, &request);
+            if is_retry_under_another_path(&earlier, &request, may_repeat) {
                 return Ok(Some(reply));
             }
-            is_refused |= may_repeat || is_replayed(&then, &now);
+            is_refused |= may_repeat || is_replayed(&earlier, &request);
         }
         if is_refused {
             return Ok(Some(refusal()));
         }
-        for (number, key) in now.old_keys.iter().enumerate() {
-            if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, now.is_retried).is_some()) {
-                // The further keys are of former methods, which may have been renamed or replaced.
+        // Third, a receipt from feature level 11.
+        for (number, key) in request.old_keys.iter().enumerate() {
+            if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, request.is_retried).is_some()) {
+                // The first key is that of the present method. The others are of former methods, which may have been
+                // renamed or replaced, so their replies are not certain to be this request's.
                 return Ok(Some(if number == 0 { reply } else { refusal() }));
             }
         }
@@ -105,66 +116,73 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
 }
 
 /// Whether one provider vouches for both ids, which then name one event.
-fn has_same_signer(then: &RouteDelivery, now: &RouteDelivery) -> bool {
-    now.signer.is_some() && now.signer == then.signer
+fn has_same_signer(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
+    request.signer.is_some() && request.signer == earlier.signer
 }
 
-/// A header counts only if both have it, because a deployment may choose other ones.
-fn has_same_content(then: &RouteDelivery, now: &RouteDelivery) -> bool {
-    let differs = |one: &u64| then.headers.iter().any(|other| one >> 32 == other >> 32 && one != other);
-    let has_same_headers = !now.headers.iter().any(differs);
-    let is_same_event = has_same_signer(then, now);
-    let is_same_message = then.query == now.query && (is_same_event || then.body == now.body);
-    match now.retry_match() {
+/// Whether a request with the id of an earlier one has the same content, by the rules of its `retry_match`.
+///
+/// Each of `headers` has its name in the upper 32 bits. A header counts only if both requests have it, because a
+/// deployment may have chosen other headers in between.
+fn has_same_content(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
+    let differs = |one: &u64| earlier.headers.iter().any(|other| one >> 32 == other >> 32 && one != other);
+    let has_same_headers = !request.headers.iter().any(differs);
+    let is_same_event = has_same_signer(earlier, request);
+    let is_same_message = earlier.query == request.query && (is_same_event || earlier.body == request.body);
+    match request.retry_match() {
         RetryMatch::Exact => has_same_headers && is_same_message,
-        RetryMatch::Content => has_same_headers && (is_same_message || differs_only_in_attempt(then, now)),
+        RetryMatch::Content => has_same_headers && (is_same_message || differs_only_in_attempt(earlier, request)),
         RetryMatch::Id => true,
     }
 }
 
 /// Whether the sender counts its attempts, and has changed nothing else. Its first attempt may lack the counter.
-fn differs_only_in_attempt(then: &RouteDelivery, now: &RouteDelivery) -> bool {
-    (then.counts_attempts || now.counts_attempts) && then.stable_content == now.stable_content
+fn differs_only_in_attempt(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
+    (earlier.counts_attempts || request.counts_attempts) && earlier.stable_content == request.stable_content
 }
 
-/// Whether a request gets the reply of a receipt from another path. It `may_repeat` that one if it has the same content, and its
-/// route may have moved.
-fn is_retry_under_another_path(then: &RouteDelivery, now: &RouteDelivery, may_repeat: bool) -> bool {
+/// Whether `request` gets the reply of the `earlier` one, which has come under another path. `may_repeat` says that
+/// both have the same content, and that the route may have moved.
+fn is_retry_under_another_path(earlier: &RouteDelivery, request: &RouteDelivery, may_repeat: bool) -> bool {
     // The last mark of a route is that of its module's method.
-    if then.route.last() != now.route.last() {
+    if earlier.route.last() != request.route.last() {
         return false;
     }
-    match now.retry_match() {
+    match request.retry_match() {
         // Whatever became of the route, its method has had this very event if one provider vouches for both ids.
-        RetryMatch::Exact => may_repeat && has_same_signer(then, now),
-        RetryMatch::Content => may_repeat && (has_same_signer(then, now) || is_only_moved_route(then, now)),
-        RetryMatch::Id => then.values == now.values,
+        RetryMatch::Exact => may_repeat && has_same_signer(earlier, request),
+        RetryMatch::Content => {
+            may_repeat && (has_same_signer(earlier, request) || is_only_moved_route(earlier, request))
+        }
+        RetryMatch::Id => earlier.values == request.values,
     }
 }
 
-/// Whether all other routes of the method have kept their paths. If several have moved, nothing says which one became which, and
-/// the first request for one could be answered from the receipt of another.
-fn is_only_moved_route(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+/// Whether all other routes of the method have kept their paths. If several have moved, nothing says which one became
+/// which, and the first request for one could be answered from the receipt of another.
+fn is_only_moved_route(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
     let has_siblings_of = |one: &RouteDelivery, other: &RouteDelivery| {
         other.sibling_routes.iter().all(|mark| one.other_routes.contains(mark))
     };
-    has_siblings_of(then, now) && has_siblings_of(now, then)
+    has_siblings_of(earlier, request) && has_siblings_of(request, earlier)
 }
 
 /// Whether neither route was served beside the other. A moved route looks like that, and so does an unrelated new one.
-fn may_have_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+fn may_have_moved(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
     let knows =
         |one: &RouteDelivery, other: &RouteDelivery| other.route.iter().any(|mark| one.other_routes.contains(mark));
-    then.values == now.values && !knows(then, now) && !knows(now, then)
+    earlier.values == request.values && !knows(earlier, request) && !knows(request, earlier)
 }
 
-/// Whether the same route or method gets one signed message under a second path. Anyone who has seen it could have sent that.
-fn is_replayed(then: &RouteDelivery, now: &RouteDelivery) -> bool {
-    let is_same_message = has_same_signer(then, now) && now.body == then.body;
-    is_same_message && now.route.iter().any(|mark| then.route.contains(mark))
+/// Whether the same route or method gets one signed message under a second path. Anyone who has seen the message could
+/// have sent it there, so it is refused.
+fn is_replayed(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
+    let is_same_message = has_same_signer(earlier, request) && request.body == earlier.body;
+    is_same_message && request.route.iter().any(|mark| earlier.route.contains(mark))
 }
 
-/// The response in a reply, unless its sender tries again after it.
+/// The response in a reply, if it is final. `None` if the sender tries again after it: after the status 429, and from
+/// 500 on, or already from 300 on if the route `is_retried`.
 fn last_answer(reply: &[u8], is_retried: bool) -> Option<RouteResponse> {
     let end = if is_retried { 300 } else { 500 };
     RouteResponse::decode(reply).ok().filter(|response| response.status < end && response.status != 429)
@@ -175,7 +193,7 @@ fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let delivery = delivery(route);
     let RouteResponse { status, headers, .. } =
         last_answer(reply, delivery.as_ref().is_some_and(|one| one.is_retried))?;
-    // At most one header, since a map is encoded in any order.
+    // Only one header is kept: a map is encoded in any order, so several would make replicas differ.
     let location = headers
         .into_iter()
         .filter(|(name, value)| {
@@ -190,7 +208,8 @@ fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((key, RouteReceipt { delivery, reply: reply.into() }.encode_to_vec()))
 }
 
-/// Adds a receipt. Returns whether the table was created for it.
+/// Stores the receipt of a write, if its reply is final, and removes a few old ones. Returns whether the table was
+/// created for it.
 pub(crate) fn add(conn: &Connection, route: &[u8], time_us: u64, reply: &[u8]) -> Result<bool, MachineFault> {
     let Some((id, reply)) = row_of(route, reply) else { return Ok(false) };
     sql(WHAT, || {

@@ -72,15 +72,16 @@ const FORMAT: i32 = 4;
 /// The format before pages had checksums. It has the same tables, and is still read and written.
 const FORMAT_WITHOUT_CHECKSUMS: i32 = 3;
 
-/// Maximum size of files that are checked completely, which takes a few tenths of a second. In larger files damage is found
-/// when it is read.
+/// Maximum size of files that are checked completely, which takes a few tenths of a second. In larger files damage is
+/// found when it is read.
 const QUICK_CHECK_BYTES_MAX: u64 = 64 << 20;
 
-/// The same for a machine's own file with checksums, so that the time of a start does not depend on the size of the data.
+/// The same for a machine's own file with checksums, so that the time of a start does not depend on the size of the
+/// data.
 const START_CHECK_BYTES_MAX: u64 = 2 << 20;
 
-/// Maximum number of SQLite's steps for that check. A table's rows need far fewer, unless their generated columns refer to
-/// each other in long chains.
+/// Maximum number of SQLite's steps for that check. A table's rows need far fewer, unless their generated columns refer
+/// to each other in long chains.
 const QUICK_CHECK_STEPS_MAX: i64 = 100_000_000;
 
 const TABLES: &str = "
@@ -402,8 +403,8 @@ pub(crate) struct Meta {
     pub commands: u64,
 }
 
-/// An empty database of this format. A host may create thousands of machines, and to write this file takes a fraction of
-/// the time and the syncs of running the statements.
+/// An empty database of this format. A host may create thousands of machines, and to write this file takes a fraction
+/// of the time and the syncs of running the statements.
 static EMPTY: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Creates the database at `path`.
@@ -442,10 +443,11 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         return Database::open_writer(path);
     }
     let bytes = fs::metadata(path).map_or(0, |m| m.len());
-    let in_file = applied_without_wal(path);
+    let applied_in_file = applied_without_wal(path);
     let database = Database::open_writer(path)?;
     let conn = database.host();
-    // A file that is refused must stay as it is. Closing would copy a damaged WAL into it, and the next check would pass.
+    // A file that is refused must stay as it is. Closing would copy a damaged WAL into it, and the next check would
+    // pass.
     let keep_wal = |keep| conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keep);
     let prepare = || -> rusqlite::Result<Result<(), Unsound>> {
         keep_wal(true)?;
@@ -453,7 +455,7 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         if application == 0 && format == 0 && is_empty(conn)? {
             create_tables(conn)?;
         }
-        if in_file.zip(applied(conn)).is_some_and(|(in_file, with_wal)| in_file > with_wal) {
+        if applied_in_file.zip(applied(conn)).is_some_and(|(applied_in_file, with_wal)| applied_in_file > with_wal) {
             return Ok(Err(Unsound::Damaged(
                 "its write-ahead log ends before changes that were copied from it".to_owned(),
             )));
@@ -478,8 +480,11 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
     }
 }
 
-/// The applied index in the database file alone, if there is a WAL too. SQLite takes damage to a WAL for its end. If pages after that
-/// were copied to the file already, the older ones before it would be mixed with them.
+/// The applied index in the database file alone; `None` if there is no WAL, or the file alone cannot be read.
+///
+/// This detects a damaged WAL, which SQLite takes to end at the damage. If pages after the damage were copied to the
+/// file already, the older pages before it would be mixed with them. The file alone then has a higher index than with
+/// its WAL.
 fn applied_without_wal(path: &Path) -> Option<i64> {
     fs::metadata(with_suffix(path, "-wal")).ok().filter(|wal| wal.len() > 0)?;
     checksums::register();
@@ -513,6 +518,7 @@ pub(crate) fn check(database: &Database, bytes: u64) -> rusqlite::Result<Result<
     check_if(database, bytes <= QUICK_CHECK_BYTES_MAX)
 }
 
+/// Checks the database's header, and with `reads_all` also its pages.
 fn check_if(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(), Unsound>> {
     let conn = database.host();
     let (application, format) = kind(conn)?;
@@ -543,8 +549,8 @@ fn check_if(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(),
     Ok(Ok(()))
 }
 
-/// Whether the host's own tables are those of this version, and nothing else belongs to them: a trigger on one of them would
-/// run without limits.
+/// Whether the host's own tables are those of this version, and nothing else belongs to them: a trigger on one of them
+/// would run without limits.
 pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     let own = |conn: &Connection| -> rusqlite::Result<Vec<[Option<String>; 4]>> {
         let mut statement = conn.prepare(

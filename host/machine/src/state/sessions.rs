@@ -7,8 +7,8 @@
 //! from (client, request) to the index is kept in memory and read from the table when the machine
 //! is opened. Rows that are no longer remembered are ignored at once and deleted from time to time.
 //!
-//! Long answers share a limit ([`long_bytes_max`]). Beyond it the oldest ones lose their content, because retries come soon. Their rows
-//! stay, so a retry is still recognized, and learns whether the request was applied or rejected.
+//! Long answers share a limit ([`long_bytes_max`]). Beyond it the oldest ones lose their content, because retries come
+//! soon. Their rows stay, so a retry is still recognized, and learns whether the request was applied or rejected.
 //!
 //! Each caller with a name has its own sessions ([`Request::new`]), so that it can neither get
 //! another caller's answers nor use up another caller's request numbers.
@@ -35,14 +35,15 @@ use crate::options::REMEMBERED;
 /// Maximum bytes of a reply that is kept. Of a longer reply, only the fact that it was given is kept.
 pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
 
-/// Maximum bytes of an answer that is kept whatever [`long_bytes_max`] is. Such an answer is about as long as the rest of its row.
+/// Maximum bytes of an answer that is kept whatever [`long_bytes_max`] is. Such an answer is about as long as the rest
+/// of its row.
 const SHORT_BYTES_MAX: usize = 128;
 
 /// The least [`long_bytes_max`]: sixteen of the longest replies.
 const LONG_BYTES_LEAST: u64 = 1 << 20;
 
-/// Bytes by which one entry reduces long answers that were over their limit before it, as after the limit was lowered.
-/// The next entries continue.
+/// If the long answers are already over their limit, as after it was lowered, one entry reduces them by at most this
+/// many bytes. The next entries continue.
 const REDUCED_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum bytes of all long answers of a machine with the limit `database_bytes`. With the default limit all fit.
@@ -92,9 +93,9 @@ pub(crate) struct Request<'c> {
 }
 
 impl<'c> Request<'c> {
-    /// The session of an anonymous caller is named by the client id. For any other caller, `@` and 64 hexadecimal digits
-    /// follow: the BLAKE3 of its kind (4 bytes, little-endian) and its principal. That is longer than any client id, so no
-    /// anonymous caller can choose it. Roles and claims do not count, because they may change before a retry.
+    /// The session of an anonymous caller is named by the client id. For any other caller, `@` and 64 hexadecimal
+    /// digits follow: the BLAKE3 of its kind (4 bytes, little-endian) and its principal. That is longer than any client
+    /// id, so no anonymous caller can choose it. Roles and claims do not count, because they may change before a retry.
     pub(crate) fn new(client: &'c str, caller: Option<&Caller>, number: u64, call: CallHash) -> Self {
         let session = match caller.filter(|caller| !caller.principal.is_empty()) {
             None => Cow::Borrowed(client),
@@ -113,10 +114,13 @@ const _: () = assert!(CLIENT_ID_BYTES_MAX <= 2 * blake3::OUT_LEN, "see `Request:
 /// The remembered requests, each with the index of its entry.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
+    /// The index of each request's entry, by session and request number.
     by_client: HashMap<Arc<str>, BTreeMap<u64, Index>>,
-    /// The oldest first.
+    /// The same requests, each as its index, session and number, the oldest first.
     order: VecDeque<(Index, Arc<str>, u64)>,
     long: LongAnswers,
+    /// The index up to which rows were last deleted. When the sessions are loaded, it is set as if that had just
+    /// happened.
     pruned: Index,
 }
 
@@ -170,8 +174,9 @@ impl Sessions {
     /// Reads the remembered requests from the table.
     pub(crate) fn load(conn: &Connection, applied: Index) -> Result<Sessions, MachineFault> {
         let mut sessions = Sessions { pruned: applied.saturating_sub(REMEMBERED), ..Sessions::default() };
+        // Answers must survive a restart, so that all replicas remember the same ones. With the injected defect, they
+        // are remembered only as long as this process lives.
         if defects::active(Defect::SessionExpiryByClock) {
-            // Remembered for as long as this process lives: by its own clock, so to speak.
             return Ok(sessions);
         }
         let mut read = || -> rusqlite::Result<()> {
@@ -205,6 +210,7 @@ impl Sessions {
         window: u64,
         request: &Request<'_>,
     ) -> Result<Option<Outcome>, MachineFault> {
+        // A retry must get the first answer. With the injected defect, it is applied again.
         if defects::active(Defect::RetryAppliedTwice) {
             return Ok(None);
         }
@@ -262,7 +268,8 @@ impl Sessions {
             };
         write().map_err(|e| fault("cannot write a session", e))?;
         self.remember(at, client, request);
-        // Here, and not only at the commit: where transactions end must not decide which answers lose their content.
+        // Long answers expire here, and not only at the commit, because where transactions end must not decide which
+        // answers lose their content.
         self.long.expire(at);
         let bytes_max = long_bytes_max(database_bytes).max(self.long.bytes.saturating_sub(REDUCED_BYTES_MAX));
         self.long.add(at, body.len());
@@ -304,6 +311,7 @@ impl Sessions {
         delete().map(drop).map_err(|e| fault("cannot delete old sessions", e))
     }
 
+    /// Adds a request to the maps in memory.
     fn remember(&mut self, at: Index, client: &str, request: u64) {
         let client = match self.by_client.get_key_value(client) {
             Some((client, _)) => Arc::clone(client),
@@ -313,6 +321,7 @@ impl Sessions {
         self.order.push_back((at, client, request));
     }
 
+    /// Removes the request of the entry `at` from the map of sessions.
     fn unlink(&mut self, at: Index, client: &Arc<str>, request: u64) {
         if let Some(requests) = self.by_client.get_mut(client) {
             // The request may have been made again since it was forgotten.
@@ -326,8 +335,8 @@ impl Sessions {
     }
 }
 
-/// Removes the content of the answer at this index. The row is deleted and written again, because SQLite merges no pages
-/// when UPDATE makes a row shorter.
+/// Removes the content of the answer at this index. The row is deleted and written again, because SQLite merges no
+/// pages when UPDATE makes a row shorter.
 fn drop_content(conn: &Connection, at: Index) -> rusqlite::Result<()> {
     let (client, request, call, code): (String, i64, CallHash, i32) = conn
         .prepare_cached("DELETE FROM _telegraft_sessions WHERE at = ?1 RETURNING client, request, call, code")?

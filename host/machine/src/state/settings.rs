@@ -1,5 +1,5 @@
-//! The machine's settings. Their tables are created by the first entry that needs them, so a machine without settings has the file
-//! and the digests that it always had.
+//! The machine's settings. Their tables are created by the first entry that needs them, so a machine without settings
+//! has the file and the digests that it always had.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -60,7 +60,8 @@ impl Inherited {
         self.origin == origin && self.version >= version
     }
 
-    /// Whether a machine that has last taken `known` has the settings of this entry, or newer ones.
+    /// Whether the entry is not needed, because a machine that has last inherited `known` has the same settings
+    /// already, or newer ones. `known` is `None` for a machine that has inherited nothing.
     #[must_use]
     pub fn covers(known: Option<&Self>, entry: &InheritSettings) -> bool {
         known.map_or(entry.settings.is_empty() && entry.limits.is_none(), |known| {
@@ -130,7 +131,8 @@ pub(crate) fn write(conn: &Connection, values: &Values) -> Result<(), MachineFau
     })
 }
 
-/// The values that a module sees.
+/// The settings that a module sees. The values of one name are sorted by their source, so the highest rank overwrites
+/// the others.
 pub(crate) fn seen(values: &Values) -> Settings {
     let mut settings = Settings::new();
     settings.extend(values.iter().map(|((name, source), value)| (name.clone(), (value.clone(), *source))));

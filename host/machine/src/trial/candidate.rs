@@ -76,7 +76,7 @@ pub(super) fn activate(
     limits: Option<crate::state::limits::Limits>,
 ) -> Result<Activation, TrialError> {
     set_settings(machine, &candidate.settings)?;
-    let own = machine.core().limits();
+    let own_limits = machine.core().limits();
     if let Some(limits) = limits {
         set_limits(machine, limits)?;
     }
@@ -105,7 +105,7 @@ pub(super) fn activate(
         ..Activate::default()
     });
     machine.measure(true);
-    let mut done = Activation {
+    let mut activation = Activation {
         from_schema,
         init_runs: from_schema.is_none_or(|from| from < inspection.schema),
         ..Activation::default()
@@ -113,39 +113,39 @@ pub(super) fn activate(
     for body in [upload, activate] {
         let (entropy_high, entropy_low) = candidate.entropy;
         let command = Command { time_us, entropy_high, entropy_low, body: Some(body), ..Command::default() };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let outcome = apply_one(machine, &command)?;
-        done.wait = begun.elapsed();
-        done.demand = machine.core().keeper().file().room().demand();
+        activation.wait = started_at.elapsed();
+        activation.demand = machine.core().keeper().file().room().demand();
         if let Err(rejection) = outcome {
-            done.refused = Some(rejection);
+            activation.refused = Some(rejection);
             break;
         }
     }
-    // An activation runs no guest code but `init` whose cost is counted.
+    // The only guest code whose cost an activation counts is `init`.
     for (_, cost) in machine.take_costs() {
-        done.cost.fuel += cost.fuel;
-        done.cost.sql_steps += cost.sql_steps;
-        done.cost.time += cost.time;
+        activation.cost.fuel += cost.fuel;
+        activation.cost.sql_steps += cost.sql_steps;
+        activation.cost.time += cost.time;
     }
     let table_changes = machine.take_table_changes();
     machine.measure(false);
     if limits.is_some() {
-        set_limits(machine, own)?;
+        set_limits(machine, own_limits)?;
     }
-    if done.refused.is_none() {
-        done.schema_changes = before.changes(&Schema::read(machine.core().conn()?)?);
-        done.table_changes = table_changes;
+    if activation.refused.is_none() {
+        activation.schema_changes = before.changes(&Schema::read(machine.core().conn()?)?);
+        activation.table_changes = table_changes;
     }
-    Ok(done)
+    Ok(activation)
 }
 
 fn set_limits(machine: &mut SqliteMachine, limits: crate::state::limits::Limits) -> Result<(), TrialError> {
     change(machine, Body::SetLimits(SetLimits { limits: Some(limits.into()) }))
 }
 
-/// Gives the settings as those of a prefix, so that they do not count among the machine's own. The origin is new, so those
-/// that it has inherited stay.
+/// Lays the candidate's settings over the machine's. They are given as those of a prefix, so that they do not count
+/// toward the limit on the machine's own. Their origin is new, so the settings that the machine has inherited stay.
 fn set_settings(machine: &mut SqliteMachine, settings: &BTreeMap<String, String>) -> Result<(), TrialError> {
     if settings.is_empty() {
         return Ok(());
@@ -157,11 +157,14 @@ fn set_settings(machine: &mut SqliteMachine, settings: &BTreeMap<String, String>
     change(machine, Body::InheritSettings(inherit))
 }
 
+/// Applies an entry that prepares the copy. A rejection is an error of the trial.
 fn change(machine: &mut SqliteMachine, body: Body) -> Result<(), TrialError> {
     let set = apply_one(machine, &Command { body: Some(body), ..Command::default() })?;
     set.map(drop).map_err(|refused| TrialError::Halted(refused.message()))
 }
 
+/// Applies a made-up entry with this command at the next index, and commits it. It has the machine's present epoch, so
+/// the fence never refuses it.
 fn apply_one(machine: &mut SqliteMachine, command: &Command) -> Result<Outcome, TrialError> {
     let index = machine.applied_index() + 1;
     let command = Command { epoch: machine.core().committed().fence, ..command.clone() };

@@ -26,7 +26,8 @@ const ROWS_SHOWN_MAX: usize = 20;
 const COLUMNS: &str = "SELECT name, hidden <> 2 FROM pragma_table_xinfo(?1) -- _telegraft_";
 
 impl Trial<'_> {
-    /// Tries a statement as the next entry, with this time and entropy. Returns its changes, or why it would be rejected.
+    /// Tries a statement as the next entry, with this time and entropy. Returns its changes, or why it would be
+    /// rejected.
     ///
     /// # Errors
     ///
@@ -65,26 +66,26 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
     effects.begin(i64::try_from(room).unwrap_or(i64::MAX));
     effects.sample(tables.into(), ROWS_SHOWN_MAX);
     effects.count_tables(true);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let changed = match (Statement { sql: text, rows: 1, values: &[] }).run(database, meta, &limits)?.changed {
         Ok(changed) => changed,
         Err(ended) => return ended.rejected().map(Err),
     };
-    let time_ns = nanoseconds(begun.elapsed());
+    let time_ns = nanoseconds(started_at.elapsed());
     let rows = database.effects().take_outputs().unwrap_or_default().rows;
     let mut tables = Vec::new();
     for (name, TableChanges { inserted, updated, deleted }) in database.effects().take_tables() {
-        let all: Vec<(String, bool)> = sql("the columns of a table", || {
+        let table_columns: Vec<(String, bool)> = sql("the columns of a table", || {
             let mut select = database.host().prepare(COLUMNS)?;
             select.query_map([&name], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
         })?;
         let shown = |side: &Option<Vec<Value>>| {
-            let stored = side.iter().flatten().zip(&all).filter(|(_, (_, is_stored))| *is_stored);
+            let stored = side.iter().flatten().zip(&table_columns).filter(|(_, (_, is_stored))| *is_stored);
             stored.map(|(value, _)| sql_value(value.clone())).collect()
         };
         let rows = rows.iter().filter(|row| row.table == name);
         let rows = rows.map(|ChangedRow { old, new, .. }| TriedRow { before: shown(old), after: shown(new) }).collect();
-        let columns = all.into_iter().filter_map(|(column, is_stored)| is_stored.then_some(column)).collect();
+        let columns = table_columns.into_iter().filter_map(|(column, is_stored)| is_stored.then_some(column)).collect();
         tables.push(TriedTable { name, inserted, updated, deleted, columns, rows });
     }
     Ok(Ok(TriedRows { changed, index: 0, tables, time_ns }))

@@ -1,4 +1,5 @@
-//! The machines of trials. A *copy* is an overlay: it reads the image that it lies over, and writes only its own changes.
+//! The machines of trials. A *copy* is an overlay: it reads the image that it lies over, and writes only its own
+//! changes.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -24,7 +25,8 @@ impl Trial<'_> {
         Ok(Images { index: indexes_of(&pinned)?.0, database: pinned, kept: BTreeMap::new() })
     }
 
-    /// The database of a trial's own machine, likewise, but without that drawback.
+    /// The database of a trial's own machine, without its kept states. It is a fork, so that machine's WAL does not
+    /// grow.
     pub(super) fn database_of(&self, machine: &SqliteMachine) -> Result<Images, TrialError> {
         let pinned = machine.core().keeper().pin()?;
         let forked = fork(&pinned, &mut Effort::in_background(self.left(), self.stop));
@@ -33,7 +35,8 @@ impl Trial<'_> {
         Ok(Images { index: indexes_of(&pinned)?.0, database, kept: BTreeMap::new() })
     }
 
-    /// Prepares a copy of `images` in the folder `dir`. Without them, the machine has the database there, or a new one.
+    /// Prepares a copy of `images` in the folder `dir`. Without images, the machine gets the database that is in that
+    /// folder, or a new one.
     pub(super) fn copy(&self, images: Option<Images>, dir: &Path) -> Result<Arc<Keeper>, TrialError> {
         let keeper = match images {
             Some(Images { database, kept, .. }) => {
@@ -48,7 +51,9 @@ impl Trial<'_> {
     /// Opens a copy, with the options of the live machine.
     pub(super) fn open(&self, copy: Arc<Keeper>) -> Result<(SqliteMachine, MachineReader), TrialError> {
         let options = MachineOptions { forgets_modules: false, host: None, ..self.live.options().clone() };
-        Ok(unsynced(open_kept_by(self.compiler.clone(), copy, options)?)?)
+        let (machine, reader) = open_kept_by(self.compiler.clone(), copy, options)?;
+        turn_off_syncs(&machine)?;
+        Ok((machine, reader))
     }
 
     fn left(&self) -> u64 {
@@ -68,13 +73,13 @@ pub(super) fn open_unsynced(
     dir: &Path,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    unsynced(open_kept_by(compiler.clone(), Keeper::new(dir)?, options)?)
+    let (machine, reader) = open_kept_by(compiler.clone(), Keeper::new(dir)?, options)?;
+    turn_off_syncs(&machine)?;
+    Ok((machine, reader))
 }
 
-pub(super) fn unsynced(
-    (machine, reader): (SqliteMachine, MachineReader),
-) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    let unsynced = machine.core().conn()?.execute_batch("PRAGMA synchronous = OFF -- _telegraft_");
-    unsynced.map_err(|e| fault("cannot open the copy", e))?;
-    Ok((machine, reader))
+/// Keeps SQLite from syncing the files of a machine whose state need not survive a crash.
+pub(super) fn turn_off_syncs(machine: &SqliteMachine) -> Result<(), MachineFault> {
+    let conn = machine.core().conn()?;
+    conn.execute_batch("PRAGMA synchronous = OFF -- _telegraft_").map_err(|e| fault("cannot open the copy", e))
 }

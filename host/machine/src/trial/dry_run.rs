@@ -36,25 +36,26 @@ pub struct DryRun {
     pub edited: Option<EditedMigration>,
 }
 
-/// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `left_bytes` free.
+/// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
 ///
 /// # Errors
 ///
 /// As for [`Trial::dry_run`].
 pub fn dry_run_on_empty(
     compiler: &Compiler,
-    (parent, left_bytes): (&Path, u64),
+    parent: &Path,
+    reserve_bytes: u64,
     candidate: &Candidate,
 ) -> Result<DryRun, TrialError> {
     let _span = tracing::info_span!("trial").entered();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let inspection = compiler.inspect(&candidate.bytes)?;
-    let compile_time = begun.elapsed();
+    let compile_time = started_at.elapsed();
     let copy_time = Duration::ZERO;
     let folder = TrialFolder::new(parent)?;
     let options = MachineOptions { forgets_modules: false, ..MachineOptions::default() };
     let (mut machine, _) = open_unsynced(compiler, folder.path(), options)?;
-    leave_free(machine.core().keeper(), left_bytes);
+    leave_free(machine.core().keeper(), reserve_bytes);
     let activation =
         candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
     Ok(DryRun { inspection, activation, index: 0, database_bytes: 0, copy_time, compile_time, edited: None })
@@ -68,24 +69,26 @@ impl Trial<'_> {
     /// If there is no report: see [`TrialError`]. An activation that would be refused is a report, not an error.
     pub fn dry_run(&self, candidate: &Candidate) -> Result<DryRun, TrialError> {
         let _span = tracing::info_span!("trial").entered();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
-        let compile_time = begun.elapsed();
+        let compile_time = started_at.elapsed();
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
         let edited = if candidate.returns { None } else { self.edited(candidate, &inspection, &folder)? };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let live = self.live_database()?;
         let index = live.index;
         let database_bytes = live.database.bytes();
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
-        let copy_time = begun.elapsed();
+        let copy_time = started_at.elapsed();
         give_up_if(self.stop)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited })
     }
 
+    /// The first migration of the active module that the candidate has changed. `None` if there is none, or if the
+    /// candidate is not a later version of the active module.
     fn edited(
         &self,
         candidate: &Candidate,
@@ -97,7 +100,7 @@ impl Trial<'_> {
         };
         let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else { return Ok(None) };
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
-        Comparison { active: &active, folder: (folder.path(), 0.into()), stop: self.stop }
+        Comparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
             .edited(&prepared, inspection.schema)
     }
 }

@@ -1,7 +1,8 @@
-//! Finds a migration that was edited after it ran. A machine never runs a migration again, so it would silently differ from a new one.
+//! Finds a migration that was edited after it ran. A machine never runs a migration again, so it would silently differ
+//! from a new one.
 //!
-//! A module does not tell its migrations apart, in any language. So `init` runs on empty databases: the active module and then the
-//! candidate must run the same statements as the candidate alone.
+//! A module does not tell its migrations apart, in any language. So `init` runs on empty databases: the active module
+//! and then the candidate must run the same statements as the candidate alone.
 
 use std::{cell::Cell, path::Path};
 
@@ -28,43 +29,59 @@ struct Statements {
 /// Runs migrations.
 pub(super) struct Comparison<'a> {
     pub active: &'a ActiveModule,
-    /// A folder for the databases, and their number so far.
-    pub folder: (&'a Path, Cell<u32>),
+    /// A folder for the databases.
+    pub folder: &'a Path,
+    /// The number of databases that were created there.
+    pub database_count: Cell<u32>,
     pub stop: Stop<'a>,
 }
 
 impl Comparison<'_> {
-    /// The first migration of the active module that differs in a candidate with the same name, whose schema version is no lower.
+    /// The first migration of the active module that differs in a candidate with the same name, whose schema version is
+    /// no lower.
     pub fn edited(&self, candidate: &Prepared, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
+        // What an existing machine runs: the active module's migrations, and then the candidate's further ones.
         let (database, mut was) = self.init(self.empty()?, old, None)?;
-        if let Some(database) = database.filter(|_| was.are_complete && schema > applied) {
+        if was.are_complete
+            && schema > applied
+            && let Some(database) = database
+        {
             let (_, rest) = self.init(database, candidate, Some(applied))?;
             was.texts.extend(rest.texts);
             was.are_complete = rest.are_complete;
         }
+        // What a new machine runs.
         let (_, is) = self.init(self.empty()?, candidate, None)?;
+        // The position of the first statement that differs.
         let place = was.texts.iter().zip(&is.texts).take_while(|(one, other)| is_same(one, other)).count();
         let sides = [&was, &is];
-        if sides.iter().all(|side| side.texts.len() == place)
-            || sides.iter().any(|side| side.texts.len() == place && !side.are_complete)
-        {
+        let are_equal = sides.iter().all(|side| side.texts.len() == place);
+        let is_cut_off_before_a_difference = sides.iter().any(|side| side.texts.len() == place && !side.are_complete);
+        if are_equal || is_cut_off_before_a_difference {
             return Ok(None);
         }
-        let numbers = [self.migration_of(old, &was, place)?, self.migration_of(candidate, &is, place)?];
-        let number = numbers[0].min(numbers[1]);
-        let text =
-            |side: &Statements, of: u32| side.texts.get(place).filter(|_| of == number).cloned().unwrap_or_default();
+        let old_number = self.migration_of(old, &was, place)?;
+        let new_number = self.migration_of(candidate, &is, place)?;
+        let number = old_number.min(new_number);
+        // If a side's statement belongs to a later migration, the edited one lacks a statement on that side.
+        let text = |side: &Statements, side_number: u32| match side.texts.get(place) {
+            Some(text) if side_number == number => text.clone(),
+            _ => String::new(),
+        };
         Ok(Some(EditedMigration {
             number: number.min(applied),
-            was: text(&was, numbers[0]),
-            is: text(&is, numbers[1]),
+            was: text(&was, old_number),
+            is: text(&is, new_number),
         }))
     }
 
-    /// The number of the migration that has the statement at `place`. Each begins with the first statement of an `init` from the
-    /// version before it, even where that fails for lack of the tables.
+    /// The number of the migration that has the statement at `place`, among `all` statements of the module's `init`
+    /// from nothing.
+    ///
+    /// A migration's first statement is found by running `init` from the version before it on an empty database. That
+    /// works even if the statement then fails for lack of its tables.
     fn migration_of(&self, module: &Prepared, all: &Statements, place: usize) -> Result<u32, TrialError> {
         let mut number = 1;
         let mut after = 0;
@@ -74,7 +91,10 @@ impl Comparison<'_> {
                 later.texts.first().and_then(|first| all.texts.iter().skip(after).position(|one| is_same(one, first)));
             match begin.map(|begin| after + begin) {
                 Some(begin) if begin > place => break,
-                Some(begin) => (number, after) = (from + 1, begin + 1),
+                Some(begin) => {
+                    number = from + 1;
+                    after = begin + 1;
+                }
                 None => {}
             }
         }
@@ -83,12 +103,14 @@ impl Comparison<'_> {
 
     fn empty(&self) -> Result<Box<Database>, TrialError> {
         give_up_if(self.stop)?;
-        let (folder, count) = &self.folder;
-        let mut database = schema::open(&folder.join(format!("empty-{}.db", count.replace(count.get() + 1))))?;
+        let number = self.database_count.replace(self.database_count.get() + 1);
+        let mut database = schema::open(&self.folder.join(format!("empty-{number}.db")))?;
         database.begin()?;
         Ok(Box::new(database))
     }
 
+    /// Runs a module's `init`, and returns the database, unless it is lost, with the statements that were not a
+    /// `SELECT`.
     fn init(
         &self,
         mut database: Box<Database>,
@@ -108,8 +130,13 @@ impl Comparison<'_> {
         if let Err(Ended::Fault(fault)) = answer {
             return Err(fault);
         }
-        let trace =
-            database.as_mut().map(|database| (database.leave_guest(), database.end_trace()).1).unwrap_or_default();
+        let trace = match &mut database {
+            Some(database) => {
+                database.leave_guest();
+                database.end_trace()
+            }
+            None => Default::default(),
+        };
         let are_complete = answer.is_ok() && trace.statement_count <= STATEMENTS_MAX as u64;
         let changes = |sql: &String| !sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
         let texts =

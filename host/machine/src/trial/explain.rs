@@ -42,8 +42,8 @@ pub struct Explained {
 }
 
 impl Trial<'_> {
-    /// Applies the entry at `index` of `log`, which is the live machine's log, to the state before it. That is rebuilt as for
-    /// [`Trial::at`].
+    /// Applies the entry at `index` of `log`, which is the live machine's log, to the state before it. That is rebuilt
+    /// as for [`Trial::at`].
     ///
     /// # Errors
     ///
@@ -68,14 +68,14 @@ impl Trial<'_> {
         let repeats = machine.repeated_by(&entry);
         let alarm = machine.alarm_of(&entry)?;
         let result = machine.result_of(&entry)?;
-        let (tell, told) = mpsc::channel();
-        reader.listen(Some(Box::new(move |range| drop(tell.send(range.entries.clone())))));
+        let (sender, receiver) = mpsc::channel();
+        reader.listen(Some(Box::new(move |range| drop(sender.send(range.entries.clone())))));
         machine.measure(true);
         machine.begin_trace()?;
         let (outcomes, seen) = watch(std::time::Duration::MAX, || machine.apply(std::slice::from_ref(&entry)));
         let outcome = outcomes?.pop().ok_or_else(|| stalled(&machine))?;
         let mut trace = machine.end_trace()?;
-        for events in told.try_iter().flatten() {
+        for events in receiver.try_iter().flatten() {
             let changes = events.events.iter().filter(|event| event.topic.starts_with(CHANGES_PREFIX));
             trace.outputs.extend(
                 changes.map(|event| Output::Emit { topic: event.topic.clone(), payload: event.payload.to_vec() }),

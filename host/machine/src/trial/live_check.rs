@@ -30,9 +30,18 @@ pub struct LiveCheck {
     /// Number of their runs so far.
     pub runs: u64,
     reader: MachineReader,
-    /// Each read with its client and its newest result.
-    reads: Vec<(Read, u64, Option<Outcome>)>,
-    updates: (mpsc::Sender<Told>, mpsc::Receiver<Told>),
+    reads: Vec<CheckedRead>,
+    update_sender: mpsc::Sender<Told>,
+    update_receiver: mpsc::Receiver<Told>,
+}
+
+/// A read that is kept live.
+struct CheckedRead {
+    read: Read,
+    /// The number of its client in [`LiveCheck::live`].
+    client: u64,
+    /// The newest result that the client has got.
+    result: Option<Outcome>,
 }
 
 /// The place of a read, and what its client was told.
@@ -43,32 +52,39 @@ impl LiveCheck {
     #[must_use]
     pub fn new(reader: &MachineReader, reads: &[Read]) -> Self {
         let live = LiveReads::new(reader.clone(), |_| ());
-        let reads = reads.iter().map(|read| (read.clone(), live.add(vec![(read.clone(), None)], 0), None)).collect();
-        let new = Self { live, runs: 0, reader: reader.clone(), reads, updates: mpsc::channel() };
+        let make_live = |read: &Read| CheckedRead {
+            read: read.clone(),
+            client: live.add(vec![(read.clone(), None)], 0),
+            result: None,
+        };
+        let reads = reads.iter().map(make_live).collect();
+        let (update_sender, update_receiver) = mpsc::channel();
+        let new = Self { live, runs: 0, reader: reader.clone(), reads, update_sender, update_receiver };
         (0..new.reads.len()).for_each(|place| new.ask(place));
         new
     }
 
     fn ask(&self, place: usize) {
-        let sender = self.updates.0.clone();
-        self.live.ask(self.reads[place].1, move |update| drop(sender.send((place, update))));
+        let sender = self.update_sender.clone();
+        self.live.ask(self.reads[place].client, move |update| drop(sender.send((place, update))));
     }
 
-    /// Takes a turn, and returns the first read that is stale in the state that readers see. No entry may be applied meanwhile.
+    /// Takes a turn, and returns the first read that is stale in the state that readers see. No entry may be applied
+    /// meanwhile.
     ///
     /// # Errors
     ///
     /// Only for failures of the host.
     pub fn compare(&mut self) -> Result<Option<Stale>, MachineFault> {
         self.runs += self.live.turn(LiveLane::Quick, &Cancellation::default(), || Duration::ZERO)?.runs;
-        while let Ok((place, update)) = self.updates.1.try_recv() {
+        while let Ok((place, update)) = self.update_receiver.try_recv() {
             let mut update = update.map_err(|end| MachineFault::new(format!("a live read has ended: {end:?}")))?;
-            self.reads[place].2 = update.results.pop().map(|(.., outcome)| outcome);
+            self.reads[place].result = update.results.pop().map(|(.., outcome)| outcome);
             self.ask(place);
         }
-        for (read, _, live) in &self.reads {
+        for CheckedRead { read, result, .. } in &self.reads {
             let (index, fresh) = self.reader.query_as(&read.method, &read.payload, read.caller.as_ref())?;
-            if *live != Some(fresh) {
+            if *result != Some(fresh) {
                 return Ok(Some(Stale { read: read.clone(), index }));
             }
         }

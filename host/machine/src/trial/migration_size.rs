@@ -6,19 +6,19 @@ use telegraft_sqlite::{Demand, SpaceLimit, fault};
 
 use super::{
     candidate::{self, Candidate},
-    copy::unsynced,
+    copy::turn_off_syncs,
     setup::{Trial, TrialError, TrialFolder},
 };
 use crate::{open::open_kept_by, options::MachineOptions};
 
 impl Trial<'_> {
     /// Returns what the candidate's activation writes, even if it is refused in the end. A large one stops where only
-    /// `left_bytes` of the disk are free, and the result is then incomplete.
+    /// `reserve_bytes` of the disk are free, and the result is then incomplete.
     ///
     /// # Errors
     ///
     /// As for [`Trial::dry_run`].
-    pub fn migration_size(&self, candidate: &Candidate, left_bytes: u64) -> Result<Demand, TrialError> {
+    pub fn migration_size(&self, candidate: &Candidate, reserve_bytes: u64) -> Result<Demand, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
         // Declared first, so that it is dropped after the machine that uses it.
@@ -26,7 +26,7 @@ impl Trial<'_> {
         let copy = self.copy(Some(self.live_database()?), folder.path())?;
         let room = copy.file().room().clone();
         room.set_limit(SpaceLimit {
-            left_by_large: left_bytes,
+            left_by_large: reserve_bytes,
             left_by_small: 0,
             free_bytes: telegraft_ports::free_bytes,
         });
@@ -37,7 +37,9 @@ impl Trial<'_> {
             checkpoint_bytes: Some(u64::MAX),
             ..self.live.options().clone()
         };
-        let (mut machine, _) = unsynced(open_kept_by(self.compiler.clone(), copy, options)?)?;
+        let (mut machine, reader) = open_kept_by(self.compiler.clone(), copy, options)?;
+        turn_off_syncs(&machine)?;
+        drop(reader);
         let keeps_wal = machine.core().conn()?.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
         keeps_wal.map_err(|error| fault("cannot open the copy", error))?;
         match candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, None) {

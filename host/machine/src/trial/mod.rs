@@ -14,12 +14,11 @@
 //! - [`OfflineMachine`]: a machine on an unpacked backup, without a live machine. Restores replay logs on it.
 //! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
-//! Apart from that replacement, the live machine is only read. A [`copy`] takes only the space of what the trial changes.
-//! A failure in a trial, including a fault of
-//! its disk, is an error of the trial and not a fault of the machine.
+//! Apart from that replacement, the live machine is only read. A [`copy`] takes only the space of what the trial
+//! changes. A failure in a trial, including a fault of its disk, is an error of the trial and not a fault of the
+//! machine.
 //!
-//! A copy need not survive a crash: nothing of it is synced, and its folder is removed with the
-//! [`TrialFolder`].
+//! A copy need not survive a crash: nothing of it is synced, and its folder is removed with the [`TrialFolder`].
 
 mod candidate;
 mod changes;
@@ -53,5 +52,5 @@ pub use self::{
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},
     setup::{Stop, Trial, TrialError, TrialFolder},
-    shrink::{Replaced, Shrunk, file_bytes},
+    shrink::{FileSizes, Replaced, Shrunk, file_bytes},
 };

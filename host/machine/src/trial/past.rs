@@ -1,5 +1,5 @@
-//! Older states: a new machine, or one from a snapshot, applies the log up to the wanted index, with the modules that were
-//! active then. Also the state at the end of a log that no majority can commit any more.
+//! Older states: a new machine, or one from a snapshot, applies the log up to the wanted index, with the modules that
+//! were active then. Also the state at the end of a log that no majority can commit any more.
 
 use std::{fs, io::Write, path::Path};
 
@@ -18,7 +18,7 @@ use crate::{
     apply::machine::SqliteMachine,
     read::reader::MachineReader,
     snapshots::{
-        backup::{BackupInfo, back_up},
+        backup::{BackupInfo, Label, back_up_marked},
         files::SnapshotFolder,
         images::Images,
     },
@@ -39,7 +39,8 @@ pub(super) struct Reach {
     bases: Vec<SnapshotInfo>,
 }
 
-/// Repeats an attempt during which the log was compacted. A newer snapshot may lead to its state, or none does any more.
+/// Runs `attempt`, and repeats it a few times if the log was compacted meanwhile. A newer snapshot may then lead to the
+/// wanted state, or the next attempt reports that none does.
 pub(super) fn despite_compaction<T>(attempt: impl Fn() -> Result<T, TrialError>) -> Result<T, TrialError> {
     let mut attempts = 1;
     loop {
@@ -51,8 +52,8 @@ pub(super) fn despite_compaction<T>(attempt: impl Fn() -> Result<T, TrialError>)
 }
 
 impl Trial<'_> {
-    /// Calls `on` with the state after the entry at `index` of `log`, which is the live machine's log. Rebuilds it from the
-    /// newest snapshot before it, in a folder of its own.
+    /// Calls `on` with the state after the entry at `index` of `log`, which is the live machine's log. Rebuilds it from
+    /// the newest snapshot before it, in a folder of its own.
     ///
     /// # Errors
     ///
@@ -77,16 +78,18 @@ impl Trial<'_> {
         Ok(on(&reader)?)
     }
 
-    /// Like [`back_up`], after a copy of the live state has applied `log` up to `through`, whether that is committed or not.
+    /// Like [`back_up_marked`], after a copy of the live state has applied `log` up to `through`, whether that is
+    /// committed or not.
     ///
     /// # Errors
     ///
     /// If the state cannot be copied, an entry cannot be applied, or the backup cannot be written.
     pub fn salvage(
         &self,
-        (log, through): (&dyn Storage, Index),
-        left: u64,
-        names: (&str, &str),
+        log: &dyn Storage,
+        through: Index,
+        reserve_bytes: u64,
+        label: Label<'_>,
         to: impl Write,
     ) -> Result<BackupInfo, TrialError> {
         let folder = TrialFolder::new(self.folder)?;
@@ -94,7 +97,7 @@ impl Trial<'_> {
         let copy = folder.part("copy")?;
         let (mut machine, reader) = self.begin_over(Some(Images::pinned(self.live)?), &state)?;
         advance(&mut machine, log, through, self.stop, &mut |_| ())?;
-        Ok(back_up(&reader, (&copy, left), names, to, self.stop)?)
+        Ok(back_up_marked(&reader, &copy, reserve_bytes, label, to, self.stop)?)
     }
 
     /// The states that can be rebuilt now.
@@ -132,6 +135,7 @@ impl Trial<'_> {
         self.begin_over(base.zip(self.live.folder()).map(images).transpose()?, dir)
     }
 
+    /// Opens a machine in the folder `dir`, as a copy of `images`, or without them on the database that is there.
     fn begin_over(&self, images: Option<Images>, dir: &Path) -> Result<(SqliteMachine, MachineReader), TrialError> {
         // An operator's decision about the live machine holds for its copy too.
         if self.live.folder().is_some_and(checkpoints::is_ignored) {
@@ -142,7 +146,8 @@ impl Trial<'_> {
     }
 }
 
-/// Applies the log up to and including the index `through`. Reports the applied index before each transaction, and at the end.
+/// Applies the log up to and including the index `through`. Reports the applied index before each transaction, and at
+/// the end.
 pub(super) fn advance(
     machine: &mut SqliteMachine,
     log: &dyn Storage,

@@ -1,11 +1,11 @@
 //! Rehearsals: the newest writes of the log are replayed, by the modules that answered them and by the candidate.
 //!
-//! The state before these writes is rebuilt: a new machine, or one from the oldest snapshot if the log was compacted, applies
-//! all earlier entries, with the modules that were active then. Then this state is copied. One copy applies the log as
-//! recorded, including activations and rollbacks, and so answers as this host's machine did. At the end its effect
-//! digest must be that of this host's machine; if it is not, the report says so. On the other copy the candidate is
-//! activated first, and stays active whatever modules the log activates. Both get the same writes at the same indexes,
-//! with the same times and entropy. Only entries that this host has committed and applied are read.
+//! The state before these writes is rebuilt: a new machine, or one from the oldest snapshot if the log was compacted,
+//! applies all earlier entries, with the modules that were active then. Then this state is copied. One copy applies the
+//! log as recorded, including activations and rollbacks, and so answers as this host's machine did. At the end its
+//! effect digest must be that of this host's machine; if it is not, the report says so. On the other copy the candidate
+//! is activated first, and stays active whatever modules the log activates. Both get the same writes at the same
+//! indexes, with the same times and entropy. Only entries that this host has committed and applied are read.
 //!
 //! The candidate may not accept such an old state (its `init` may not know that schema version). Then the replay begins
 //! later: after the next change of schema versions whose state accepts it, or at the latest where the current module
@@ -133,15 +133,15 @@ impl Trial<'_> {
     ) -> Result<Rehearsal, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         on(RehearsalEvent::Progress { stage: RehearsalStage::Compiling, done: 0, total: 1 });
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
-        let compile_time = begun.elapsed();
+        let compile_time = started_at.elapsed();
         let window = Window::find(self.live, log, last, &inspection, self.stop)?;
 
         // Declared first, so that it is dropped after the machines that use it.
         let folder = TrialFolder::new(self.folder)?;
-        let begun = self.begin(candidate, &inspection, log, &window, &folder, on)?;
-        let Begun { old, new, start, mut activation, refused } = begun;
+        let Begun { old, new, start, mut activation, refused } =
+            self.begin(candidate, &inspection, log, &window, &folder, on)?;
         activation.compile_time = compile_time;
         let mut report = Rehearsal {
             before: window.active.record.clone(),
@@ -160,7 +160,8 @@ impl Trial<'_> {
             return Ok(report);
         }
         report.notes.extend(why_fewer(last, start, &window, refused));
-        let (both, notes) = replay(old, new, log, start.first, &window, self.stop, on)?;
+        let mut both = SideBySide::new(old, new);
+        let notes = replay(&mut both, log, start.first, &window, self.stop, on)?;
         report.notes.extend(notes);
         report.commands = both.commands;
         report.differing = both.differing;
@@ -203,7 +204,7 @@ impl Trial<'_> {
         let mut refused: Option<Refused> = None;
         for (number, start) in window.starts.iter().enumerate() {
             let base = start.first - 1;
-            let newest = number + 1 == window.starts.len();
+            let is_newest = number + 1 == window.starts.len();
             if start.commands == 0 && number > 0 && refused.is_none() {
                 // All writes came before the first module.
                 break;
@@ -212,23 +213,25 @@ impl Trial<'_> {
                 on(RehearsalEvent::Progress { stage: RehearsalStage::Rebuilding, done, total: base });
             })?;
             let schemas = catalog::schema_versions(old.core().conn()?)?;
-            let as_before = refused.as_ref().is_some_and(|refused| refused.schemas == schemas);
-            if old.core().active().is_none() || (as_before && !newest) {
+            let has_refused_schemas = refused.as_ref().is_some_and(|refused| refused.schemas == schemas);
+            // A state without a module is skipped. So is one with the same schema versions as a state that has refused
+            // the candidate, because it would refuse too, unless it is the last chance.
+            if old.core().active().is_none() || (has_refused_schemas && !is_newest) {
                 continue;
             }
             on(RehearsalEvent::Progress { stage: RehearsalStage::Copying, done: 0, total: 1 });
             let new_dir = folder.part(&format!("new-{number}"))?;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let images = self.database_of(&old)?;
             let database_bytes = images.database.bytes();
-            let copy_time = begun.elapsed();
+            let copy_time = started_at.elapsed();
             let (mut new, _) = self.open(self.copy(Some(images), &new_dir)?)?;
             // The activation has time 0, because the machine's time never decreases, and the replayed writes would see
             // a later one. It has today's limits, like a real activation; the writes have the limits of their time.
             let limits = Some(window.active.limits);
             let activation = candidate::activate(&mut new, candidate, inspection, 0, limits)?;
             if let Some(why) = &activation.refused
-                && !newest
+                && !is_newest
             {
                 refused = Some(Refused { index: base, why: why.message(), schemas });
                 drop(new);
@@ -284,47 +287,46 @@ fn why_fewer(wanted: u64, start: Start, window: &Window, refused: Option<Refused
     }
 }
 
-/// Replays the window. Returns both machines at its end, and notes for the report.
+/// Replays the window on both sides, from the entry `first` on. Returns notes for the report.
 fn replay(
-    old: SqliteMachine,
-    new: SqliteMachine,
+    both: &mut SideBySide,
     log: &dyn Storage,
     first: Index,
     window: &Window,
     stop: Stop<'_>,
     on: &mut dyn FnMut(RehearsalEvent),
-) -> Result<(SideBySide, Vec<String>), TrialError> {
-    let mut both = SideBySide::new(old, new);
+) -> Result<Vec<String>, TrialError> {
     let mut notes = Vec::new();
-    tell_module(&both, on);
+    tell_module(both, on);
     let total = window.last + 1 - first;
     let mut low = first;
     let mut step = 1;
-    let mut told = 0;
+    let mut difference_count = 0;
     let mut switches = 0;
     while low <= window.last {
         on(RehearsalEvent::Progress { stage: RehearsalStage::Replaying, done: low - first, total });
         give_up_if(stop)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut entries = read(log, low, (window.last + 1).min(low + step))?;
         // End the step at a change of the module, so that the change is reported before the differences that follow.
         let change = entries.iter().position(|entry| body_of(entry).is_some_and(|body| changes_the_module(&body)));
         entries.truncate(change.map_or(entries.len(), |at| at + 1));
         low += entries.len() as u64;
         let switch = both.apply(&entries, |difference| {
-            told += 1;
-            if told <= DIFFERENCES_MAX {
+            difference_count += 1;
+            if difference_count <= DIFFERENCES_MAX {
                 on(RehearsalEvent::Difference(Box::new(difference)));
             }
         })?;
         if let Some(switch) = switch {
             switches += 1;
             if switches <= SWITCHES_NOTED_MAX {
-                notes.push(noted(&switch, &both));
+                notes.push(noted(&switch, both));
             }
-            tell_module(&both, on);
+            tell_module(both, on);
         }
-        step = match begun.elapsed() {
+        // The number of entries in a step adapts to their speed, so that `stop` is checked often enough.
+        step = match started_at.elapsed() {
             took if took < STEP_TIME => ENTRIES_PER_STEP_MAX.min(step * 2),
             took if took > STEP_TIME * 10 => (step / 2).max(1),
             _ => step,
@@ -334,7 +336,7 @@ fn replay(
         notes.push(format!("and {} more changes of the module", switches - SWITCHES_NOTED_MAX));
     }
     on(RehearsalEvent::Progress { stage: RehearsalStage::Replaying, done: total, total });
-    Ok((both, notes))
+    Ok(notes)
 }
 
 fn tell_module(both: &SideBySide, on: &mut dyn FnMut(RehearsalEvent)) {
@@ -343,6 +345,7 @@ fn tell_module(both: &SideBySide, on: &mut dyn FnMut(RehearsalEvent)) {
     }
 }
 
+/// The note for operators about a change of the module that the old side has just applied.
 fn noted(switch: &Switch, both: &SideBySide) -> String {
     let label = both.old.core().active().map_or("", |active| &active.label);
     let at = switch.at;

@@ -127,7 +127,8 @@ impl SideBySide {
     pub(super) fn new(mut old: SqliteMachine, mut new: SqliteMachine) -> SideBySide {
         old.measure(true);
         new.measure(true);
-        let (before, after) = <(ReplayCost, ReplayCost)>::default();
+        let before = ReplayCost::default();
+        let after = ReplayCost::default();
         SideBySide { old, new, before, after, commands: 0, differing: 0, left_out: 0 }
     }
 
@@ -147,14 +148,15 @@ impl SideBySide {
         let now_since = self.old.core().committed().meta.activated;
         for (((entry, body), before), after) in entries.iter().zip(bodies).zip(old).zip(new) {
             if entry.index == now_since && now_since != active_since {
+                // `for_new` has counted this entry as left out, but a change of the module is reported separately.
                 self.left_out -= 1;
-                switch = Some(Switch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.0) });
+                switch = Some(Switch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });
             }
             let call = match body {
                 Some(Body::Call(call) | Body::Delivery(Delivery { call: Some(call), .. })) => {
                     self.commands += 1;
-                    self.before.add(&before.0, &before.1);
-                    self.after.add(&after.0, &after.1);
+                    self.before.add(&before.outcome, &before.cost);
+                    self.after.add(&after.outcome, &after.cost);
                     call
                 }
                 // These are compared, but are not among the writes that were asked for.
@@ -164,14 +166,14 @@ impl SideBySide {
                 }
                 _ => continue,
             };
-            if before.0 != after.0 {
+            if before.outcome != after.outcome {
                 self.differing += 1;
                 on(Difference {
                     index: entry.index,
                     method: call.method,
                     payload: shown(&call.payload),
-                    before: answer(before),
-                    after: answer(after),
+                    before: before.into_answer(),
+                    after: after.into_answer(),
                 });
             }
         }
@@ -181,15 +183,23 @@ impl SideBySide {
     /// The entry as the new side applies it: empty, at the same index, if it would have another meaning there. This
     /// concerns uploads, removals, changes of the module, and checkpoints with their reports.
     fn for_new(&mut self, entry: &Entry, body: &Option<Body>) -> Entry {
-        if matches!(body, Some(Body::ChangeSettings(_) | Body::InheritSettings(_) | Body::ChangeFiles(_))) {
-            return entry.clone();
-        }
-        let is_of_effects =
-            matches!(body, Some(Body::ChangeAlarms(_) | Body::SetRoute(_) | Body::AmendCalls(_) | Body::Release(_)));
-        if is_of_effects
-            || body.as_ref().is_some_and(Body::is_of_data)
-            || matches!(body, Some(Body::SetLimits(_) | Body::EndReuse(_) | Body::Seal(_)))
-        {
+        let applies_on_both_sides = match body {
+            Some(
+                Body::ChangeSettings(_)
+                | Body::InheritSettings(_)
+                | Body::ChangeFiles(_)
+                | Body::ChangeAlarms(_)
+                | Body::SetRoute(_)
+                | Body::AmendCalls(_)
+                | Body::Release(_)
+                | Body::SetLimits(_)
+                | Body::EndReuse(_)
+                | Body::Seal(_),
+            ) => true,
+            Some(other) => other.is_of_data(),
+            None => false,
+        };
+        if applies_on_both_sides {
             return entry.clone();
         }
         self.left_out += u64::from(entry.kind == EntryKind::Normal && !entry.data.is_empty());
@@ -197,6 +207,7 @@ impl SideBySide {
     }
 }
 
+/// What a rollback has done, from its reply; `None` if the entry was no successful rollback.
 fn rolled_back(body: Option<&Body>, outcome: &Outcome) -> Option<RolledBack> {
     match (body, outcome) {
         // An activation has such a reply if it has returned to an earlier module.
@@ -207,8 +218,23 @@ fn rolled_back(body: Option<&Body>, outcome: &Outcome) -> Option<RolledBack> {
     }
 }
 
+/// The whole outcome of an entry on one side, and its cost.
+struct MeasuredOutcome {
+    outcome: Outcome,
+    cost: Cost,
+}
+
+impl MeasuredOutcome {
+    /// The form for a report, with a reply of bounded size.
+    fn into_answer(self) -> Answer {
+        let Self { outcome, cost } = self;
+        let reply_bytes = outcome.as_ref().map_or(0, |reply| reply.len() as u64);
+        Answer { outcome: outcome.map(|reply| shown(&reply)), reply_bytes, cost }
+    }
+}
+
 /// Applies `entries`, and returns an outcome and a cost for each.
-fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<(Outcome, Cost)>, TrialError> {
+fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<MeasuredOutcome>, TrialError> {
     let outcomes = machine.apply(entries)?;
     // Discard the proposals: a trial proposes nothing.
     machine.take_proposals();
@@ -220,12 +246,11 @@ fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<(Outcom
         return Err(stalled(machine));
     }
     let cost = |index: Index| costs.iter().find(|(at, _)| *at == index).map(|(_, cost)| *cost).unwrap_or_default();
-    Ok(entries.iter().zip(outcomes).map(|(entry, outcome)| (outcome, cost(entry.index))).collect())
-}
-
-fn answer((outcome, cost): (Outcome, Cost)) -> Answer {
-    let reply_bytes = outcome.as_ref().map_or(0, |reply| reply.len() as u64);
-    Answer { outcome: outcome.map(|reply| shown(&reply)), reply_bytes, cost }
+    Ok(entries
+        .iter()
+        .zip(outcomes)
+        .map(|(entry, outcome)| MeasuredOutcome { outcome, cost: cost(entry.index) })
+        .collect())
 }
 
 fn shown(bytes: &Bytes) -> Bytes {

@@ -2,7 +2,8 @@
 //!
 //! 1. Its database and its kept states are copied [without their free space](crate::snapshots::compact).
 //! 2. A second machine is opened over the copy, and applies the entries that have come meanwhile.
-//! 3. The host closes the live machine. The second one applies the last entries, and must then have the same effect digest.
+//! 3. The host closes the live machine. The second one applies the last entries, and must then have the same effect
+//!    digest.
 //! 4. The copy is synced and renamed over the live file, which has no WAL by then. The host opens the machine again.
 //!
 //! Only the renaming changes the replica, and both files have the same state. So a crash or a full disk loses nothing.
@@ -62,9 +63,18 @@ pub struct Replaced {
     _file: Option<File>,
 }
 
-/// The sizes of the machine's database with its WAL, and of its kept states, in bytes. Chunks that they share count once.
+/// The disk space that a replica's files take, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct FileSizes {
+    /// The database with its WAL.
+    pub database_bytes: u64,
+    /// The kept states. Chunks that they share count once.
+    pub kept_bytes: u64,
+}
+
+/// Measures the files of a live machine.
 #[must_use]
-pub fn file_bytes(live: &MachineReader) -> (u64, u64) {
+pub fn file_bytes(live: &MachineReader) -> FileSizes {
     let bytes = |path: &Path| fs::metadata(path).map_or(0, |file| file.len());
     let database = live.connections().path();
     let store = live.connections().keeper().store();
@@ -72,33 +82,39 @@ pub fn file_bytes(live: &MachineReader) -> (u64, u64) {
     let (lists, whole): (Vec<_>, Vec<_>) = kept.into_iter().partition(|(_, file)| kept_files::is_list(file));
     let states: Vec<_> = lists.iter().filter_map(|(at, file)| Some((*at, store.open(file).ok()?))).collect();
     let chunks = if states.is_empty() { 0 } else { Bundle::describe(&states).1 };
-    (
-        bytes(database) + bytes(&with_suffix(database, "-wal")),
-        chunks + whole.iter().map(|(_, file)| bytes(file)).sum::<u64>(),
-    )
+    FileSizes {
+        database_bytes: bytes(database) + bytes(&with_suffix(database, "-wal")),
+        kept_bytes: chunks + whole.iter().map(|(_, file)| bytes(file)).sum::<u64>(),
+    }
 }
 
 impl Trial<'_> {
-    /// Copies the live machine without its free space. At least `left` bytes of the disk stay free.
+    /// Copies the live machine without its free space. At least `reserve_bytes` of the disk stay free.
     ///
     /// # Errors
     ///
     /// If the state cannot be copied.
-    pub fn shrink(&self, left: u64) -> Result<Shrunk, TrialError> {
+    pub fn shrink(&self, reserve_bytes: u64) -> Result<Shrunk, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         // The database cannot be replaced while it has a kept state that is unwritten.
         self.live.connections().keeper().wait()?;
         let folder = TrialFolder::new(self.folder)?;
         let dir = folder.part("state")?;
         let copies = folder.part("kept")?;
-        done(copy_image(self.live, self.live.connections().pin()?, &dir.join(DATABASE_FILE), left, self.stop)?)?;
+        done(copy_image(
+            self.live,
+            self.live.connections().pin()?,
+            &dir.join(DATABASE_FILE),
+            reserve_bytes,
+            self.stop,
+        )?)?;
         let (machine, _) = self.begin_at(None, &dir)?;
         let mut kept_at = Vec::new();
         for at in activations::kept(machine.core().conn()?)? {
             let to = kept_files::path(&copies, at);
             // A rollback may have removed it. Damage is left to the next check, which reports it.
             if let Ok(image) = self.live.connections().kept_state(at) {
-                done(copy_image(self.live, image, &to, left, self.stop)?)?;
+                done(copy_image(self.live, image, &to, reserve_bytes, self.stop)?)?;
                 sync(&to)?;
                 kept_at.push(at);
             }
@@ -115,23 +131,24 @@ impl Shrunk {
     /// If an entry cannot be applied again.
     pub fn catch_up(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
         for _ in 0..ROUNDS_MAX {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             self.follow(trial, log)?;
             self.machine.make_durable()?;
             sync(&self.path())?;
-            if begun.elapsed() <= CAUGHT_UP_TIME {
+            if started_at.elapsed() <= CAUGHT_UP_TIME {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Replaces the files of the live machine, which must be [closed](telegraft_ports::Machine::close) until this returns.
-    /// Returns `None` if a long read is in the way. Then it can be tried again.
+    /// Replaces the files of the live machine, which must be [closed](telegraft_ports::Machine::close) until this
+    /// returns. Returns `None` if a long read is in the way. Then it can be tried again.
     ///
     /// # Errors
     ///
-    /// If the copy does not reach the live machine's state, or a file cannot be written. The machine can continue in any case.
+    /// If the copy does not reach the live machine's state, or a file cannot be written. The machine can continue in
+    /// any case.
     pub fn replace(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<Option<Replaced>, TrialError> {
         let connections = trial.live.connections();
         let from = self.path();
@@ -142,11 +159,14 @@ impl Shrunk {
         sync(&from)?;
         let Some(_alone) = connections.try_keep_out(READS_PATIENCE) else { return Ok(None) };
         on_large_stack(|| self.compare(to))?;
-        // SQLite removes a WAL with its last connection. It would apply an old one to the new file.
+        // SQLite removes a WAL when its last connection closes, so one that exists is still in use. After the renaming,
+        // SQLite would apply an old WAL to the new file.
         if [&*from, to].iter().any(|path| with_suffix(path, "-wal").exists()) {
             return Ok(None);
         }
         sync_dir(dir)?;
+        // The old file is held open, so that its space is freed when the result is dropped, and not while reads are
+        // locked out.
         let file = File::open(to).ok();
         let store = connections.keeper().store();
         fs::rename(&from, to).map_err(|error| file_fault("rename", &from, error))?;
@@ -162,6 +182,7 @@ impl Shrunk {
         self.machine.core().connections().path().to_owned()
     }
 
+    /// Applies the entries of `log` that the live machine has applied, and the copy has not.
     fn follow(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
         let _span = tracing::info_span!("trial").entered();
         match advance(&mut self.machine, log, trial.live.applied_index(), trial.stop, &mut |_| ()) {

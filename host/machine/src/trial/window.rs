@@ -1,7 +1,7 @@
 //! Selects the entries that a rehearsal replays: the newest writes of the log, whichever modules were active, and the
 //! entries at which the replay may begin.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use prost::Message;
 use telegraft_proto::internal::{Command, Delivery, SnapshotInfo, command::Body};
@@ -70,7 +70,7 @@ impl Window {
         let base = if first > 1 { oldest_snapshot(live, log)? } else { None };
         let floor = base.as_ref().map_or(0, |base| base.index);
         let since = active.record.activated_index;
-        let mut starts = starts(log, wanted, since, (floor, last), stop)?;
+        let mut starts = find_starts(log, wanted, since, floor + 1..=last, stop)?;
         if starts.is_empty() {
             return Err(match floor {
                 0 => TrialError::NoCommands { since },
@@ -116,24 +116,27 @@ pub(super) fn undamaged(
     }
 }
 
-/// The possible starts after `floor`, as in [`Window::starts`]; empty if there is no write at all.
-fn starts(
+/// The possible starts among the entries `range`, as in [`Window::starts`]; empty if there is no write at all. Searches
+/// backward, until it has found `wanted` writes. `since` is the index at which the active module was activated.
+fn find_starts(
     log: &dyn Storage,
     wanted: u64,
     since: Index,
-    (floor, last): (Index, Index),
+    range: RangeInclusive<Index>,
     stop: Stop<'_>,
 ) -> Result<Vec<Start>, TrialError> {
+    let (first, last) = range.into_inner();
     let mut starts: Vec<Start> = Vec::new();
     let mut oldest = Start { first: last + 1, commands: 0 };
     let mut high = last + 1;
-    while oldest.commands < wanted && high > floor + 1 {
+    while oldest.commands < wanted && high > first {
         give_up_if(stop)?;
-        let low = high.saturating_sub(ENTRIES_PER_LOOK).max(floor + 1);
+        let low = high.saturating_sub(ENTRIES_PER_LOOK).max(first);
+        // The indexes of writes (true) and of changes of the module (false).
         let mut found = Vec::new();
         each_entry(log, low, high, |entry| match body_of(&entry) {
             Some(Body::Call(_) | Body::Delivery(Delivery { call: Some(_), .. })) => found.push((entry.index, true)),
-            // Later changes of the module were refused.
+            // An entry after `since` has not changed the module, so it was refused.
             Some(body) if changes_the_module(&body) && entry.index <= since => found.push((entry.index, false)),
             _ => (),
         })?;
@@ -182,6 +185,7 @@ pub(super) fn read(log: &dyn Storage, low: Index, high: Index) -> Result<Vec<Ent
     }
 }
 
+/// Calls `on` with each of the entries `low..high`, in their order.
 fn each_entry(log: &dyn Storage, low: Index, high: Index, mut on: impl FnMut(Entry)) -> Result<(), TrialError> {
     let mut next = low;
     while next < high {

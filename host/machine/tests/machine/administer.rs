@@ -16,10 +16,10 @@ fn limits_are_the_machine_s_and_only_entries_change_them() {
     let module = PROBE.build();
     rig.one(whole(&module)).unwrap();
     rig.one(activation_with(&module, false, Some(internal::Limits { rows: 3, ..Default::default() }))).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().1, Limits { rows: 3, ..Limits::DEFAULT });
+    assert_eq!(rig.reader.limits().unwrap().limits, Limits { rows: 3, ..Limits::DEFAULT });
     // Another activation does not change the limits.
     rig.one(activation_with(&module, false, Some(internal::Limits { rows: 9, ..Default::default() }))).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().1.rows, 3);
+    assert_eq!(rig.reader.limits().unwrap().limits.rows, 3);
 
     let reply = rig.one(set(internal::Limits { fuel: 12_345_678, rows: u64::MAX, ..Default::default() })).unwrap();
     let now = Limits { fuel: 12_345_678, rows: Limits::MAX.rows, ..Limits::DEFAULT };
@@ -32,7 +32,7 @@ fn limits_are_the_machine_s_and_only_entries_change_them() {
     assert!(message(&outcome).contains("12345678"), "{}", message(&outcome));
 
     let rig = rig.reopen();
-    assert_eq!(rig.reader.limits().unwrap().1, now);
+    assert_eq!(rig.reader.limits().unwrap().limits, now);
     let newest = rig.reader.history(1).unwrap().remove(0);
     assert_eq!(newest.what, "limits-set");
     let expected = [HistoryPart::Words("fuel from ".to_owned()), HistoryPart::Count(1_000_000_000)];
@@ -87,7 +87,7 @@ fn data_may_not_outgrow_its_limit_and_may_shrink_at_any_size() {
     for k in 0..20 {
         rig.one(insert(k)).unwrap();
     }
-    assert_eq!(rig.reader.limits().unwrap().2, 20 * 116);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, 20 * 116);
     rig.one(set(internal::Limits { database_bytes: 20 * 116, ..Default::default() })).unwrap();
     let rows = |rig: &Rig| rig.text("SELECT count(*) || ' of ' || sum(length(v)) FROM t");
     let before = rows(&rig);
@@ -102,17 +102,17 @@ fn data_may_not_outgrow_its_limit_and_may_shrink_at_any_size() {
 
     rig.one(set(internal::Limits { database_bytes: 10, ..Default::default() })).unwrap();
     rig.one(call("exec", "DELETE FROM t WHERE k < 10")).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().2, 10 * 116);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, 10 * 116);
     rig.one(call("exec", "UPDATE t SET v = k")).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().2, 10 * 18);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, 10 * 18);
     rig.one(call("exec", "DROP TABLE t")).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().2, 0);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, 0);
 }
 
 #[test]
 fn what_ddl_does_to_the_data_s_size_is_counted() {
     let mut rig = Rig::probe();
-    let used = |rig: &Rig| rig.reader.limits().unwrap().2;
+    let used = |rig: &Rig| rig.reader.limits().unwrap().data_bytes;
     rig.one(call("exec", "INSERT INTO t VALUES (1, 'abc'), (2, NULL)")).unwrap();
     assert_eq!(used(&rig), (8 + 8 + 3) + (8 + 8 + 1));
     rig.one(call("exec", "ALTER TABLE t RENAME TO u")).unwrap();
@@ -147,7 +147,7 @@ fn what_ddl_does_to_the_data_s_size_is_counted() {
 #[test]
 fn a_statement_that_is_undone_counts_for_nothing() {
     let mut rig = Rig::probe();
-    let used = |rig: &Rig| rig.reader.limits().unwrap().2;
+    let used = |rig: &Rig| rig.reader.limits().unwrap().data_bytes;
     rig.one(call("exec", "INSERT INTO t VALUES (1, 'abc')")).unwrap();
     rig.one(call("exec", "CREATE TRIGGER no BEFORE DELETE ON t WHEN old.k = 3 BEGIN SELECT raise(ABORT, 'no'); END"))
         .unwrap();
@@ -195,11 +195,11 @@ fn ddl_that_fails_half_way_leaves_its_table_counted() {
     rig.one(call("exec", "INSERT INTO up VALUES (1), (2)")).unwrap();
     rig.one(call("exec", "INSERT INTO gone VALUES (1)")).unwrap();
     rig.one(call("exec", "INSERT INTO held VALUES (2)")).unwrap();
-    let before = rig.reader.limits().unwrap().2;
+    let before = rig.reader.limits().unwrap().data_bytes;
     assert!(rig.one(call("exec", "DROP TABLE up")).is_err());
-    assert_eq!(rig.reader.limits().unwrap().2, before);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, before);
     rig.one(call("exec", "INSERT INTO up VALUES (3)")).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().2, before + 16);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, before + 16);
 }
 
 /// Otherwise the host could not restore a kept state that has such a column.

@@ -30,7 +30,7 @@ fn nothing_is_done_twice_by_a_call_that_begins_again() {
     let mut digests = Vec::new();
     for (reuse, in_one_batch) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut rig = rig_with_long(reuse);
-        let before = rig.reader.limits().unwrap().2;
+        let before = rig.reader.limits().unwrap().data_bytes;
         // The second call runs its statement twice. The effects of the first run are undone.
         let calls = [call("exec", APPEND), call("2", APPEND)];
         let outcomes = if in_one_batch { rig.batch(calls) } else { calls.map(|call| rig.one(call)).to_vec() };
@@ -38,7 +38,7 @@ fn nothing_is_done_twice_by_a_call_that_begins_again() {
         assert_eq!(rig.text(SIZES), "8,100003");
         assert_eq!(rig.text("SELECT group_concat(v) FROM (SELECT v FROM t ORDER BY k)"), "1:0,2:1,1:2,2:3,1:4,2:5");
         // Each of the three calls has added two bytes, and two rows of 8 + 8 + 3 bytes.
-        assert_eq!(rig.reader.limits().unwrap().2 - before, 3 * (2 + 2 * 19));
+        assert_eq!(rig.reader.limits().unwrap().data_bytes - before, 3 * (2 + 2 * 19));
         digests.push(rig.reader.effect_digest());
     }
     assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");

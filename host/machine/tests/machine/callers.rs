@@ -1,4 +1,5 @@
-//! The caller of writes and reads: modules get it, sessions are kept by it, and modules of contract 0.1 do not notice it.
+//! The caller of writes and reads: modules get it, sessions are kept by it, and modules of contract 0.1 do not notice
+//! it.
 
 use bytes::Bytes;
 use prost::Message;

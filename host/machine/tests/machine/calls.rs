@@ -58,7 +58,7 @@ impl Rig {
     }
 
     fn data_bytes(&self) -> u64 {
-        self.reader.limits().unwrap().2
+        self.reader.limits().unwrap().data_bytes
     }
 
     fn one_at(&mut self, time_us: u64, body: Body) -> Outcome {

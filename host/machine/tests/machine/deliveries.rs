@@ -1,12 +1,12 @@
-//! Calls between machines, in worlds that are drawn from seeds. Requests, replies and results are lost, repeated and delayed, while
-//! leaders change, and machines are renamed, dropped and restored.
+//! Calls between machines, in worlds that are drawn from seeds. Requests, replies and results are lost, repeated and
+//! delayed, while leaders change, and machines are renamed, dropped and restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use telegraft_machine::{
-    FailureCode, Receiver, Shipment, Shipped, Step, Task, answer_delivery, back_up, delivery_command, found,
-    read_backup,
+    FailureCode, Label, Receiver, Shipment, Shipped, Step, Task, answer_delivery, back_up_marked, delivery_command,
+    found, read_backup,
 };
 use telegraft_ports::{Machine as _, Outcome};
 use telegraft_proto::{
@@ -21,7 +21,8 @@ use crate::{
 
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// What happens besides faults and revoked grants. A sender cannot follow a receiver through both a rename and a restore.
+/// What happens besides faults and revoked grants. A sender cannot follow a receiver through both a rename and a
+/// restore.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Upset {
     Renames,
@@ -67,7 +68,7 @@ fn backup_of(rig: &mut Rig) -> Vec<u8> {
     let folder = tempfile::tempdir().unwrap();
     let mut bytes = Vec::new();
     rig.machine.make_visible().unwrap();
-    back_up(&rig.reader, (folder.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
+    back_up_marked(&rig.reader, folder.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
     bytes
 }
 
@@ -155,8 +156,8 @@ impl World {
         let mut reply = DeliverReply::default();
         let mut is_answering = true;
         for delivery in &request.calls {
-            let is_lost = self.is_lost();
-            let Some(bank) = self.banks.get_mut(&request.group).filter(|_| !is_lost) else {
+            let bank = if self.is_lost() { None } else { self.banks.get_mut(&request.group) };
+            let Some(bank) = bank else {
                 is_answering = false;
                 continue;
             };

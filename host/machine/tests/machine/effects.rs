@@ -272,14 +272,14 @@ fn a_module_that_remembers_nothing_passes_all_audits() {
     assert_eq!(asked(&mut reused), []);
     let text = "SELECT group_concat(k || v) FROM t";
     assert_eq!(reused.text(text), fresh.text(text));
-    assert_eq!(reused.reader.limits().unwrap().2, fresh.reader.limits().unwrap().2);
+    assert_eq!(reused.reader.limits().unwrap().data_bytes, fresh.reader.limits().unwrap().data_bytes);
 }
 
 /// The digest of a replica whose state is wrong.
 const WRONG: [u8; 32] = [9; 32];
 
-/// Applies a checkpoint of three voters with these ids and then, each after a restart, the reports of hosts. A host that is
-/// right reports this replica's digest.
+/// Applies a checkpoint of three voters with these ids and then, each after a restart, the reports of hosts. A host
+/// that is right reports this replica's digest.
 fn reported(voter_ids: &[u64], reports: &[(u64, bool)]) -> Rig {
     let mut rig = Rig::probe();
     let index = rig.next();

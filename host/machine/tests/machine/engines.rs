@@ -1,5 +1,5 @@
-//! A machine whose hosts get another engine, one after the other: which entries each of them applies, and how they all reach
-//! the same state.
+//! A machine whose hosts get another engine, one after the other: which entries each of them applies, and how they all
+//! reach the same state.
 
 use bytes::Bytes;
 use telegraft_machine::{MachineOptions, engine_name};

@@ -13,9 +13,9 @@ use prost::Message as _;
 use telegraft_fixtures::ORDERS;
 use telegraft_machine::{
     FileState::{self, Attached, Deleted, Kept, Reserved, Uploaded},
-    Linker,
+    Label, Linker,
     LiveLane::Quick,
-    LiveReads, Read, StoredFile, back_up, found, read_backup,
+    LiveReads, Read, StoredFile, back_up_marked, found, read_backup,
 };
 use telegraft_ports::{Cancellation, Code};
 use telegraft_proto::internal::{
@@ -188,7 +188,7 @@ fn a_snapshot_and_a_backup_have_files_of_all_states_and_roll_back_like_their_ori
     follower.restore(&rig.take()).unwrap();
     let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut bytes = Vec::new();
-    back_up(&rig.reader, (scratch.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
+    back_up_marked(&rig.reader, scratch.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
     found(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
 
     let [original, follower, restored] = [rig, follower, Rig::at(folder.path())].map(|mut rig| {

@@ -1,8 +1,8 @@
 //! The golden files that hold results change only together with the engine's settings number: `recorded.txt` here,
 //! `causes.txt` of `host/ports`, and the texts that a guest gets, `scripts/texts` of `host/sqlite`.
 //!
-//! `results.txt` has a line for each settings number, with the digests of the results in these files. Lines are only added,
-//! by [`add_line`] when `recorded.txt` is written again, and only for a number that has none.
+//! `results.txt` has a line for each settings number, with the digests of the results in these files. Lines are only
+//! added, by [`add_line`] when `recorded.txt` is written again, and only for a number that has none.
 
 use std::{
     fs,

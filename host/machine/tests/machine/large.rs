@@ -4,7 +4,7 @@ use std::{fs, path::Path, time::Instant};
 
 use rusqlite::Connection;
 use telegraft_machine::{
-    back_up, found, read_backup,
+    Label, back_up_marked, found, read_backup,
     trial::{Shrunk, Trial, file_bytes},
 };
 use telegraft_ports::{Digest, Machine as _, Outcome, chain};
@@ -51,7 +51,7 @@ fn the_limits_of_a_migration_grow_with_the_data_if_its_entry_says_so() {
     rig.one(activate(true)).unwrap();
     assert!(message(&rig.one(back_to(&PROBE, Way::Unspecified, false))).contains("sql_steps"));
     rig.one(back_to(&PROBE, Way::Unspecified, true)).unwrap();
-    assert_eq!(rig.reader.limits().unwrap().1.sql_steps, 750_000);
+    assert_eq!(rig.reader.limits().unwrap().limits.sql_steps, 750_000);
     assert!(message(&rig.one(call("exec", "REINDEX by_w"))).contains("sql_steps"), "a write has the usual limits");
 }
 
@@ -172,7 +172,8 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
 
     let dir = twins.0[0].rig.dir.clone();
     let after = file_bytes(&twins.0[0].rig.reader);
-    assert!(after.0 < before.0 / 4 * 3 && after.1 < before.0 / 4 * 3, "{before:?}, {after:?}");
+    let bytes_max = before.database_bytes / 4 * 3;
+    assert!(after.database_bytes < bytes_max && after.kept_bytes < bytes_max, "{before:?}, {after:?}");
     assert_eq!(definitions(&dir.join("machine.db")), definitions(&twins.0[1].rig.dir.join("machine.db")));
     for file in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "db") {
@@ -290,7 +291,7 @@ fn a_backup_has_no_deleted_bytes_also_in_its_kept_states() {
     logged.install(&second());
     let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut bytes = Vec::new();
-    back_up(&logged.rig.reader, (scratch.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
+    back_up_marked(&logged.rig.reader, scratch.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
     assert!(has(&bytes, "left50") && !has(&bytes, "ERASED"));
 
     found(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();

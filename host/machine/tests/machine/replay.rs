@@ -101,7 +101,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Bytes that are no command. Those of a command with unknown fields, which a few random bytes can be, halt the machine.
+/// Bytes that are no command. Those of a command with unknown fields, which a few random bytes can be, halt the
+/// machine.
 fn garbage() -> impl Strategy<Value = Vec<u8>> {
     let bytes = prop::collection::vec(any::<u8>(), 1..40);
     bytes.prop_filter("it is a command", |bytes| Command::decode(&bytes[..]).is_err())

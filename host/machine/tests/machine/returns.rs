@@ -101,7 +101,7 @@ fn the_dry_run_of_a_return_downgrades_and_finds_no_edited_migration() {
 fn a_dry_run_on_an_empty_database_has_the_limits_that_it_is_given() {
     let folder = tempfile::tempdir().unwrap();
     let compiler = compiler();
-    let tried = |candidate| dry_run_on_empty(&compiler, (folder.path(), 0), &candidate).unwrap().activation;
+    let tried = |candidate| dry_run_on_empty(&compiler, folder.path(), 0, &candidate).unwrap().activation;
     let first = tried(Candidate { settings: [("a".to_owned(), "b".to_owned())].into(), ..candidate(&TWO) });
     assert_eq!((first.refused, first.from_schema, first.schema_changes.len()), (None, None, 1));
     let other_limits = Some(Limits { module_bytes: 1, ..Limits::DEFAULT });

@@ -262,7 +262,7 @@ fn a_risen_schema_is_rolled_back_only_by_a_downgrade_or_explicitly() {
         .map(|sql| rig.text(sql))
     };
     let before = walk(&rig);
-    let used = rig.reader.limits().unwrap().2;
+    let used = rig.reader.limits().unwrap().data_bytes;
     rig.install(&two, false);
     rig.one(call("exec", "INSERT INTO t VALUES (2, 'lost', 8)")).unwrap();
     rig.one(call("exec", "DELETE FROM plain")).unwrap();
@@ -277,7 +277,7 @@ fn a_risen_schema_is_rolled_back_only_by_a_downgrade_or_explicitly() {
     let reply = RolledBack::decode(rig.one(back_to(&one, Way::KeptState)).unwrap()).unwrap();
     assert_eq!((reply.data.as_str(), reply.commands_lost), ("kept-state", 2));
     assert_eq!(walk(&rig), before);
-    assert_eq!(rig.reader.limits().unwrap().2, used);
+    assert_eq!(rig.reader.limits().unwrap().data_bytes, used);
     // Everything of the old schema works: the trigger, the sequence, the foreign key.
     rig.one(call("exec", "INSERT INTO t VALUES (3, 'three')")).unwrap();
     assert_eq!(rig.text("SELECT a FROM w WHERE a = 'three'"), "three");

@@ -192,8 +192,8 @@ fn an_older_state_is_the_one_that_the_machine_had() {
     logged.nothing_is_left();
 }
 
-/// Each statement of the list is a write. It has its first value or its number of changed rows, or a part of its error. The test
-/// library of each language runs the same list.
+/// Each statement of the list is a write. It has its first value or its number of changed rows, or a part of its error.
+/// The test library of each language runs the same list.
 #[test]
 fn statements_have_the_results_of_native_tests() {
     let mut rig = Rig::empty();

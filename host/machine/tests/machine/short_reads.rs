@@ -1,5 +1,5 @@
-//! Short reads between entries: they need no commit, and have the results of a reader. `batches.rs` shows that no entry can
-//! tell that they have run.
+//! Short reads between entries: they need no commit, and have the results of a reader. `batches.rs` shows that no entry
+//! can tell that they have run.
 
 use std::sync::{Arc, mpsc};
 
@@ -91,8 +91,10 @@ fn a_short_read_leaves_the_reused_instance_alone() {
         let mut rig = rig(true);
         let mut count = |_| {
             let calls = number(&rig.ahead([call("memory", "")])[0]);
-            for method in ["memory", "wild"].into_iter().filter(|_| reads) {
-                rig.machine.query_ahead(method, b"", None).unwrap();
+            if reads {
+                for method in ["memory", "wild"] {
+                    rig.machine.query_ahead(method, b"", None).unwrap();
+                }
             }
             calls
         };

@@ -44,8 +44,8 @@ impl Rig {
         names
     }
 
-    /// Why a snapshot is not restored. Its files must be refused when they arrive, and also by the restoration, because they
-    /// can be damaged in between.
+    /// Why a snapshot is not restored. Its files must be refused when they arrive, and also by the restoration, because
+    /// they can be damaged in between.
     fn refused(&mut self, taken: &Taken) -> String {
         self.receive(taken).expect_err("refused at its arrival");
         let arrived = self.dir.join("arrived").join(taken.meta.index.to_string());

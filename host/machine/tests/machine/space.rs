@@ -1,4 +1,5 @@
-//! A machine on a small disk: it waits instead of using the reserve, and its write-ahead log (WAL) shrinks without a write.
+//! A machine on a small disk: it waits instead of using the reserve, and its write-ahead log (WAL) shrinks without a
+//! write.
 
 use std::{
     fs, io,

@@ -187,8 +187,8 @@ fn an_activation_needs_room_only_for_the_changes_also_after_a_start() {
     assert_eq!(other.digest(), rig.digest());
 }
 
-/// A folder with what a killed host leaves of a machine with a snapshot, and that snapshot's index. The database and the snapshot
-/// are damaged in different places.
+/// A folder with what a killed host leaves of a machine with a snapshot, and that snapshot's index. The database and
+/// the snapshot are damaged in different places.
 fn damaged_twice() -> (tempfile::TempDir, u64) {
     fn copy(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();

@@ -14,7 +14,7 @@ fn inherit(rig: &mut Rig, origin: &str, value: u64, version: u64) -> u64 {
     let entry =
         InheritSettings { origin: origin.into(), version, limits: Some(Box::new(limits)), ..Default::default() };
     rig.one(Body::InheritSettings(entry)).unwrap();
-    rig.reader.limits().unwrap().1.rows
+    rig.reader.limits().unwrap().limits.rows
 }
 
 #[test]

@@ -164,7 +164,8 @@ fn an_index_follows_replacements_cascades_and_triggers_also_while_it_is_built() 
                 dice.fill("$write", &FORMS)
             };
             rig.one(call("ignore", &sql)).unwrap();
-            for word in ["red", "fox", "dog", "change"].iter().filter(|_| round >= 3) {
+            let words: &[&str] = if round >= 3 { &["red", "fox", "dog", "change"] } else { &[] };
+            for word in words {
                 let list = |rest: String| {
                     rig.text(&format!("SELECT count(1) || ':' || coalesce(group_concat(k ORDER BY k), '') FROM {rest}"))
                 };

@@ -64,7 +64,7 @@ pub(crate) enum Audit {
     Ran(Option<EffectDigest>),
     /// A fresh instance ran; the reused one is to run next. Holds the digest of the undone effects.
     Watched(Option<EffectDigest>),
-    /// The run aborted the transaction.
+    /// The run aborted the transaction with this rejection. `worn` is that of [`Called`](crate::call::Called).
     Lost { rejection: Rejection, worn: bool },
 }
 
@@ -75,9 +75,10 @@ const DENSE: u64 = 64;
 /// Whether the entry at `index` is audited, for a module activated at index `activated`. The choice is spread so that
 /// no pattern of requests evades it.
 fn is_audited(index: Index, activated: Index) -> bool {
-    let chance = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    let since = index.saturating_sub(activated).min(DENSE * 64);
-    chance * since < DENSE << 32
+    // A hash of the index, spread evenly below 2^32. The entry is audited with the probability `DENSE / entries_since`.
+    let hash = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let entries_since = index.saturating_sub(activated).min(DENSE * 64);
+    hash * entries_since < DENSE << 32
 }
 
 impl SqliteMachine {
@@ -91,6 +92,7 @@ impl SqliteMachine {
         if !self.reuses(batch, index) {
             return Ok(Audit::None);
         }
+        // A reused instance has run this entry already, and aborted the transaction. That was the first run.
         if let Some(digest) = self.reuse.aborted_at(index) {
             return Ok(Audit::Ran(digest));
         }
@@ -102,8 +104,10 @@ impl SqliteMachine {
         if !audited && !self.reuse.watch() {
             return Ok(Audit::None);
         }
-        let called = self.core.call(batch, ask, audited);
-        let outcome = match called.answer {
+        // The run whose effects do not count comes first. For an audited entry that is the reused instance's, and for a
+        // comparison after this host's start it is a fresh one's.
+        let call = self.core.call(batch, ask, audited);
+        let outcome = match call.answer {
             Err(Ended::Fault(fault)) => return Err(fault),
             Err(Ended::Again) => None,
             Err(Ended::Rejected(rejection)) => Some(Err(rejection)),
@@ -112,11 +116,12 @@ impl SqliteMachine {
         let digest = outcome.as_ref().map(|outcome| self.effects_so_far(outcome)).transpose()?;
         if self.core.undo()? {
             self.core.execute("SAVEPOINT _telegraft_entry")?;
-            let digest = digest.filter(|_| !called.worn && !called.died);
+            // A worn or dead instance proves nothing against the module, so its effects are not compared.
+            let digest = if call.worn || call.died { None } else { digest };
             return Ok(if audited { Audit::Ran(digest) } else { Audit::Watched(digest) });
         }
         let rejection = outcome.and_then(Result::err);
-        rejection.map(|rejection| Audit::Lost { rejection, worn: called.worn }).ok_or_else(|| {
+        rejection.map(|rejection| Audit::Lost { rejection, worn: call.worn }).ok_or_else(|| {
             MachineFault::new(
                 "a call succeeded, but its transaction was rolled back: this is a bug in Telegraft; please report it",
             )
@@ -131,12 +136,14 @@ impl SqliteMachine {
         worn: bool,
     ) -> Result<Applied, MachineFault> {
         let digest = self.effects_so_far(&Err(rejection))?;
-        // An instance that aborts the transaction is always lost, so `worn` means nothing here.
+        // The outcome of a worn instance depends on its history, so it is not compared with the fresh instance's.
         self.reuse.abort_at(index, (!worn).then_some(digest));
         Ok(Applied::LostByReuse)
     }
 
-    /// Compares the open entry's effects with those of the `other` run. One of the two is by a reused instance.
+    /// Compares the open entry's effects and `result` with `other`, the digest of its undone first run. One of the two
+    /// runs is by a reused instance. If they differ, the instance is discarded, and the end of reuse is requested. Does
+    /// nothing if `other` is `None`.
     pub(crate) fn compare(
         &mut self,
         batch: &mut Batch,
@@ -147,12 +154,12 @@ impl SqliteMachine {
         let Some(other) = other else {
             return Ok(());
         };
-        let this = match result {
+        let current = match result {
             Ok(reply) => self.effects_so_far(&Ok(reply.clone()))?,
             Err(Ended::Rejected(rejection)) => self.effects_so_far(&Err(rejection.clone()))?,
             Err(Ended::Fault(_) | Ended::Again) => return Ok(()),
         };
-        if other != this
+        if other != current
             && let Some(active) = batch.active().cloned()
         {
             self.report_reuse(&active, index);

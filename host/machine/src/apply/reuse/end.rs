@@ -15,6 +15,8 @@ use crate::{
 };
 
 impl Core {
+    /// Applies the entry by which a replica reports that a reused instance has differed from a fresh one. Has no effect
+    /// unless the report concerns the present activation, and that still allows reuse.
     pub(crate) fn end_reuse(&mut self, batch: &mut Batch, end: &EndReuse) -> Result<Bytes, Ended> {
         let Some(active) = batch.active().cloned() else {
             return Ok(Bytes::new());

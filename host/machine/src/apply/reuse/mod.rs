@@ -25,7 +25,7 @@ const WATCHED: u32 = 64;
 pub(super) struct Reuse {
     /// Newest index up to which no entry may use a reused instance.
     fresh_through: Index,
-    /// Number of further calls that are [watched](WATCHED).
+    /// How many of the [comparisons after a start](WATCHED) are still to be made.
     watched: u32,
     since_commit: Findings,
 }
@@ -58,7 +58,7 @@ impl Reuse {
         self.fresh_through = index;
     }
 
-    /// Whether the next call is [watched](WATCHED). Counts the call.
+    /// Uses up one of the [comparisons after a start](WATCHED). Returns false if none was left.
     pub(super) fn watch(&mut self) -> bool {
         let watched = self.watched > 0;
         self.watched = self.watched.saturating_sub(1);

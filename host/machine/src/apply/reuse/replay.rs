@@ -26,23 +26,25 @@ use crate::{
 };
 
 impl SqliteMachine {
-    /// Replays the entries `again` in a new transaction, after the entry `through` aborted the old one. Returns false
-    /// if a reused instance had other outcomes than the `first` time: then the new batch is empty, and fresh instances
-    /// must apply `again`.
+    /// Begins a new transaction in `batch`, and applies `entries` again, after the entry `through` has aborted the old
+    /// one. Returns true if all have their `first_outcomes` again.
+    ///
+    /// Returns false if a reused instance had another outcome. Then `batch` is empty, and the caller must apply
+    /// `entries` once more, which fresh instances will do. Another outcome without reuse is a fault.
     pub(crate) fn replay(
         &mut self,
         batch: &mut Batch,
-        again: &[Entry],
-        first: &[Outcome],
+        entries: &[Entry],
+        first_outcomes: &[Outcome],
         through: Index,
     ) -> Result<bool, MachineFault> {
-        tracing::info!(index = through, again = again.len(), "the transaction was aborted; replaying the batch");
+        tracing::info!(index = through, again = entries.len(), "the transaction was aborted; replaying the batch");
         *batch = self.core.begin_again()?;
-        for (entry, first) in again.iter().zip(first) {
+        for (entry, first_outcome) in entries.iter().zip(first_outcomes) {
             // The active module before the entry `through`, which may be an activation.
-            let reused = batch.active().cloned().filter(|_| self.reuses(batch, entry.index));
-            match (self.apply_entry(batch, entry, &Decoded::of(entry), None)?, reused) {
-                (Applied::Done(second), _) if second == *first => (),
+            let reused_module = if self.reuses(batch, entry.index) { batch.active().cloned() } else { None };
+            match (self.apply_entry(batch, entry, &Decoded::of(entry), None)?, reused_module) {
+                (Applied::Done(second), _) if second == *first_outcome => (),
                 (_, Some(active)) => {
                     self.report_reuse(&active, entry.index);
                     self.reuse.forbid_through(through);

@@ -1,5 +1,5 @@
-//! [`Ledger`]: how far a machine's streams have come, in both directions. The ledgers of several machines show whether their states
-//! belong to one moment.
+//! [`Ledger`]: how far a machine's streams have come, in both directions. The ledgers of several machines show whether
+//! their states belong to one moment.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -13,24 +13,25 @@ use telegraft_sqlite::Database;
 use super::{Calls, number, pending::stream_of};
 use crate::state::schema::{DATABASE_FILE, has_call_tables, read_meta, sql};
 
-/// A number that a machine knows. The first field is a stream.
+/// Names one number in a machine's [`Ledger`]. The first field of a variant is a stream. Calls are given by their
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fact {
-    /// Its newest call.
+    /// The newest call that the machine has made, in any stream.
     Made,
-    /// 1 if it notes who answers its calls, as it does from feature level 11 on.
+    /// 1 if the machine records who answers its calls, as it does from feature level 11 on.
     NotesPeers,
-    /// The group to which it sends the stream, plus 1. Without a route, no call of the stream has left it.
+    /// The group to which the machine sends the stream, plus 1. Without a route, no call of the stream has been sent.
     Route(u64),
-    /// Its oldest pending call of the stream.
+    /// The machine's oldest pending call of the stream.
     Pending(u64),
-    /// Its newest call of the stream that the machine with this origin has answered.
+    /// The machine's newest call of the stream that was answered by the machine whose origin is the second field.
     Answered(u64, u64),
-    /// The newest call of another machine's stream that it has applied.
+    /// The newest call of another machine's stream that this machine has applied.
     Received(u64),
-    /// It no longer has the outcomes of that stream's calls below this one.
+    /// The machine no longer has the outcomes of the received stream's calls below this one.
     Settled(u64),
-    /// The origin of the machine that sends that stream.
+    /// The origin of the machine that sends the received stream.
     Sender(u64),
 }
 
@@ -84,8 +85,9 @@ impl Ledger {
         let calls = Calls::read(conn)?;
         let mut ledger = Self::default();
         ledger.set(Fact::Made, calls.last_id);
-        let of_calls = OF_CALL_TABLES.iter().filter(|_| calls.has_tables);
-        for (query, fact) in of_calls.chain(OF_PEER_TABLES.iter().filter(|_| calls.has_peer_tables)) {
+        let call_queries: &[Source] = if calls.has_tables { &OF_CALL_TABLES } else { &[] };
+        let peer_queries: &[Source] = if calls.has_peer_tables { &OF_PEER_TABLES } else { &[] };
+        for (query, fact) in call_queries.iter().chain(peer_queries) {
             sql("streams", || {
                 let mut select = conn.prepare(query)?;
                 let mut rows = select.query([])?;
@@ -98,8 +100,8 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Like [`Self::read`], for a machine that has been held ever since it got this origin. The calls that it has made meanwhile do not
-    /// count: they have the numbers of its original's later calls, and nobody has got them.
+    /// Like [`Self::read`], for a machine that has been held ever since it got this origin. The calls that it has made
+    /// meanwhile do not count: they have the numbers of its original's later calls, and nobody has got them.
     pub(crate) fn read_held(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
         let calls = Calls::read(conn)?;
         let mut ledger = Self::read(conn)?;

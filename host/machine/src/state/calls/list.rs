@@ -91,7 +91,7 @@ impl Calls {
     }
 }
 
-/// A copy, so that a list does not keep all of it in memory.
+/// The first [`SHOWN_BYTES_MAX`] bytes. They are copied, so that a list does not keep the whole buffer in memory.
 fn beginning(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes.get(..SHOWN_BYTES_MAX).unwrap_or(bytes))
 }

@@ -1,5 +1,9 @@
-//! The tables for calls, and [`Calls`], the part of them that is kept in memory. They are created by the first entry that needs
-//! them, so a machine without calls has the file and the digests that it always had.
+//! The tables for calls, and [`Calls`], the part of them that is kept in memory. They are created by the first entry
+//! that needs them, so a machine without calls has the file and the digests that it always had.
+//!
+//! A machine's *origin* names its log: its cluster and its group. A restored machine has a new origin, and is *held*:
+//! it sends no calls until an operator *releases* it, because its original may have sent them already.
+//! [`crate::sending`] explains streams, routes and deliveries.
 //!
 //! | file | owns |
 //! |---|---|
@@ -30,7 +34,8 @@ use super::{
     schema::{CALL_TABLES, Meta, has_call_tables, has_peer_tables, sql},
 };
 
-/// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes for each.
+/// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes
+/// for each.
 pub const CALLS_MAX: u64 = 250_000;
 
 /// Logical bytes of a row in addition to its messages.
@@ -65,8 +70,8 @@ pub(crate) struct Calls {
     last_id: u64,
     /// The origin of the newest entry that has made, canceled or released calls.
     origin: u64,
-    /// The streams of new calls are derived from this. It changes with the origin, because the machine from which this one was
-    /// restored may have used the same numbers for other calls.
+    /// The streams of new calls are derived from this. It changes with the origin, because the machine from which this
+    /// one was restored may have used the same numbers for other calls.
     seed: u64,
     /// The calls up to this one may have been sent in a history that this machine does not have.
     pub inherited_through: u64,
@@ -131,13 +136,18 @@ impl Calls {
         sql("the totals of calls", || conn.prepare_cached(SQL)?.execute(values.map(u64::cast_signed))).map(drop)
     }
 
-    /// Takes note of the open entry's origin. That of an entry without one is the same as before.
+    /// Takes note of the origin of the open entry, which makes, cancels or releases calls. An `origin` of 0 means that
+    /// the entry has none, and stands for the same as before.
+    ///
+    /// At the first call, and whenever the origin changes because the machine was restored, new calls get new streams,
+    /// and all earlier calls count as possibly sent.
     pub(crate) fn enter(&mut self, origin: u64, meta: &Meta) {
         if self.seed != 0 && [0, self.origin].contains(&origin) {
             return;
         }
         self.seed = derived("telegraft seed of streams", meta, origin)[0].max(1);
-        (self.origin, self.inherited_through) = (origin, self.last_id);
+        self.origin = origin;
+        self.inherited_through = self.last_id;
         if self.totals.first_origin == 0 {
             self.totals.first_origin = origin;
         }
@@ -149,8 +159,10 @@ impl Calls {
         self.totals.released_origin = origin;
     }
 
-    /// Replaces the module's calls and their results by those of the database `kept`. Numbers, routes and the streams of other
-    /// machines stay, because other machines remember them too. Returns how many more bytes that takes than in `kept`.
+    /// For a rollback, replaces the module's pending calls and their results by those of the database `kept`. Numbers,
+    /// routes and the streams of other machines stay, because other machines remember them too.
+    ///
+    /// Returns by how many logical bytes the outcomes that are stored for other machines exceed those in `kept`.
     pub(crate) fn replace_calls(&mut self, conn: &Connection, kept: &Connection) -> Result<i64, MachineFault> {
         if !self.has_tables {
             return Ok(0);
@@ -185,17 +197,20 @@ fn derived(purpose: &str, meta: &Meta, number: u64) -> [u64; 2] {
     hashed(purpose, &[meta.entropy.0, meta.entropy.1, meta.applied, number].map(u64::to_le_bytes).concat())
 }
 
+/// The first 128 bits of the BLAKE3 hash of `purpose` and `material`.
 fn hashed(purpose: &str, material: &[u8]) -> [u64; 2] {
     let mut halves = [[0; 8]; 2];
     blake3::Hasher::new().update(purpose.as_bytes()).update(material).finalize_xof().fill(halves.as_flattened_mut());
     halves.map(u64::from_le_bytes)
 }
 
+/// When the oldest pending call was made; `None` if none is pending.
 fn oldest_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
     let mut select = conn.prepare_cached("SELECT time_us FROM _telegraft_calls ORDER BY id LIMIT 1")?;
     select.query_row([], |row| number(row, 0)).optional()
 }
 
+/// When the earliest stored result is due; `None` if there is none that is not parked.
 fn next_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
     let next: Option<i64> =
         conn.prepare_cached("SELECT min(due_us) FROM _telegraft_results")?.query_row([], |row| row.get(0))?;

@@ -1,5 +1,5 @@
-//! The tables `_telegraft_senders` and `_telegraft_answers`: the machines at the other ends of streams. No entry reads them. They let a
-//! restore compare machines that were saved at different moments.
+//! The tables `_telegraft_senders` and `_telegraft_answers`: the machines at the other ends of streams. No entry reads
+//! them. They let a restore compare machines that were saved at different moments.
 
 use rusqlite::Connection;
 use telegraft_ports::MachineFault;
@@ -7,7 +7,8 @@ use telegraft_ports::MachineFault;
 use super::Calls;
 use crate::state::schema::{PEER_TABLES, sql};
 
-/// The origin of a machine as one number: the beginning of its cluster's id, and its group. 0 for a text that is no origin.
+/// The origin of a machine as one number: the beginning of its cluster's id, and its group. 0 for a text that is no
+/// origin.
 #[must_use]
 pub fn origin_id(origin: &str) -> u64 {
     let parts = origin
@@ -16,7 +17,7 @@ pub fn origin_id(origin: &str) -> u64 {
     parts.map_or(0, |(cluster, group)| u64::from(cluster) << 32 | u64::from(group))
 }
 
-/// The [`origin_id`] of a group in the cluster of the machine `beside`.
+/// The [`origin_id`] of `group` in the same cluster as the machine whose origin id is `beside`.
 #[must_use]
 pub fn origin_beside(beside: u64, group: u64) -> u64 {
     beside >> 32 << 32 | group & u64::from(u32::MAX)

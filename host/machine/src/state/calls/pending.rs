@@ -31,10 +31,10 @@ pub fn stream_of(call: &OutgoingCall) -> Option<u64> {
     }
 }
 
-/// The logical bytes of a pending call. They are the same with and without its body at hand.
+/// The logical bytes of a pending call. The result is the same whether or not `call` has its body loaded.
 pub(crate) fn bytes_of(call: &OutgoingCall) -> i64 {
-    let at_hand = if call.body.is_empty() { 0 } else { prost::encoding::bytes::encoded_len(1, &call.body) };
-    (ROW_BYTES + (call.encoded_len() - at_hand) as i64).saturating_add_unsigned(call.body_bytes)
+    let loaded_body_bytes = if call.body.is_empty() { 0 } else { prost::encoding::bytes::encoded_len(1, &call.body) };
+    (ROW_BYTES + (call.encoded_len() - loaded_body_bytes) as i64).saturating_add_unsigned(call.body_bytes)
 }
 
 /// A key in the form of a random UUID, which every server accepts.
@@ -52,7 +52,9 @@ fn key([high, low]: [u64; 2]) -> String {
 }
 
 impl Calls {
-    /// Completes a call that the open entry has made. It must be [inserted](Self::insert) if the entry succeeds.
+    /// Decodes a call that the module has made in the open entry, counts it as pending, and gives it its number and
+    /// either an idempotency key (HTTP) or a stream (another machine). Rejects the entry if there are too many calls.
+    /// The call must be [inserted](Self::insert) if the entry succeeds.
     pub(crate) fn admit(&mut self, encoded: Vec<u8>, origin: u64, meta: &Meta) -> Result<OutgoingCall, Ended> {
         if self.totals.pending + self.totals.results >= CALLS_MAX {
             return Err(Cause::BadOutgoing(BadOutgoing::TooManyPending { max: CALLS_MAX }).into());
@@ -63,7 +65,9 @@ impl Calls {
         self.last_id += 1;
         self.totals.pending += 1;
         self.totals.oldest_us.get_or_insert(meta.time_us);
-        (call.id, call.index, call.time_us) = (self.last_id, meta.applied, meta.time_us);
+        call.id = self.last_id;
+        call.index = meta.applied;
+        call.time_us = meta.time_us;
         match &mut call.target {
             Some(Target::Request(request)) if request.headers.iter().all(|header| header.name != IDEMPOTENCY_KEY) => {
                 request.idempotency_key = key(derived("telegraft key of a call", meta, call.id));
@@ -89,7 +93,7 @@ impl Calls {
         Ok(())
     }
 
-    /// A pending call, without its body.
+    /// The pending call with this number, without its body; `None` if it is not pending.
     pub(crate) fn head(&self, conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
         if self.totals.pending == 0 {
             return Ok(None);

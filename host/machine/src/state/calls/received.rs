@@ -1,5 +1,5 @@
-//! The tables `_telegraft_streams` and `_telegraft_replies`, by which a machine applies each call of another machine once. A
-//! stream's row stays forever, because a delivery may be late by any time.
+//! The tables `_telegraft_streams` and `_telegraft_replies`, by which a machine applies each call of another machine
+//! once. A stream's row stays forever, because a delivery may be late by any time.
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::{Cause, MachineFault, Outcome};
@@ -47,6 +47,7 @@ impl Mark {
 }
 
 impl Calls {
+    /// How far a stream of another machine was applied. A stream that is unknown has a mark of zeros.
     pub(crate) fn mark(&self, conn: &Connection, stream: u64) -> Result<Mark, MachineFault> {
         let new = Mark { stream, ..Mark::default() };
         if !self.has_tables {
@@ -62,7 +63,7 @@ impl Calls {
         })
     }
 
-    /// Keeps the outcome of the mark's newest call, unless it is too long. The caller writes the mark.
+    /// Stores the outcome of the call `mark.last_id`, unless its reply is too long. The caller must write the mark.
     pub(crate) fn keep_outcome(
         &mut self,
         conn: &Connection,
@@ -72,7 +73,7 @@ impl Calls {
         let body = match outcome {
             Ok(reply) if reply.len() > REPLY_BYTES_MAX => return Ok(0),
             Ok(reply) => reply.clone(),
-            // The texts that are no results would make replicas differ.
+            // Only the part of a rejection that is a result is stored. Its other texts may differ between replicas.
             Err(rejection) => rejection.cause.for_digest().into(),
         };
         sql("replies", || {
@@ -83,7 +84,8 @@ impl Calls {
         Ok(self.count_replies(mark, ROW_BYTES + body.len() as i64))
     }
 
-    /// Removes the outcomes of the calls below a number. The caller writes the mark.
+    /// Removes the stored outcomes of the calls with numbers less than `below`, whose results the sender has. The
+    /// caller must write the mark.
     pub(crate) fn settle(&mut self, conn: &Connection, mark: &mut Mark, below: u64) -> Result<i64, MachineFault> {
         if mark.reply_bytes == 0 || below == 0 {
             return Ok(0);

@@ -35,6 +35,7 @@ impl Unhandled {
 }
 
 impl Calls {
+    /// Stores a result for a later run of its handler, with the handler's `attempts` so far.
     pub(crate) fn keep_result(
         &mut self,
         conn: &Connection,
@@ -78,6 +79,7 @@ impl Calls {
         })
     }
 
+    /// Removes a stored result, if there is one with this number.
     pub(crate) fn remove_result(&mut self, conn: &Connection, id: u64) -> Result<i64, MachineFault> {
         sql("results", || {
             let mut delete = conn.prepare_cached(
@@ -92,7 +94,7 @@ impl Calls {
         })
     }
 
-    /// Makes a result due at this time, with all attempts.
+    /// Makes a stored result due at `now_us`, also a parked one, and resets its count of failures.
     pub(crate) fn resume_result(&mut self, conn: &Connection, id: u64, now_us: u64) -> Result<(), MachineFault> {
         sql("results", || {
             let mut select = conn.prepare_cached("SELECT due_us FROM _telegraft_results WHERE id = ?1")?;

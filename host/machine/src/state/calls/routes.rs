@@ -1,6 +1,6 @@
-//! The table `_telegraft_routes`. A leader sends the calls of a stream only to the machine that its route names, and the route
-//! changes only when that machine can apply no more of them. So while a stream has no receiver, none of its pending calls was
-//! applied or will be, except by a machine that is gone.
+//! The table `_telegraft_routes`. A leader sends the calls of a stream only to the machine that its route names, and
+//! the route changes only when that machine can apply no more of them. So while a stream has no receiver, none of its
+//! pending calls was applied or will be, except by a machine that is gone.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub struct Route {
     /// Rises with each change.
     pub(crate) generation: u64,
     /// The receiver's group; 0 for none.
-    pub(crate) receiver: u64,
+    pub receiver: u64,
     /// A receiver that is gone may have applied the calls up to this one.
     pub doubted_through: u64,
 }
@@ -44,12 +44,16 @@ impl Calls {
         sql("routes", || conn.prepare(SELECT)?.query_map([], |row| Ok((number(row, 3)?, route(row)?)))?.collect())
     }
 
-    /// Whether a pending call with this route may have been applied, or may still be.
+    /// Whether the pending call `id`, whose stream has this route, may have been applied by a receiver, or may still
+    /// be. Without a present receiver, that is possible only if a former receiver may have got it, or if it may have
+    /// been sent before a restore or a rollback.
     pub(crate) fn may_have_arrived(&self, id: u64, route: Route) -> bool {
         route.receiver != 0 || id <= route.doubted_through.max(self.inherited_through)
     }
 
-    /// Changes a route, unless the entry is outdated or early. Returns the new one.
+    /// Changes a route, and returns the new one. Returns `None` without a change if the entry is outdated (its
+    /// generation does not follow the present one) or early (a call that the present receiver has answered is still
+    /// pending here).
     pub(crate) fn set_route(&self, conn: &Connection, set: &SetRoute) -> Result<Option<Route>, MachineFault> {
         if !self.has_tables {
             return Ok(None);

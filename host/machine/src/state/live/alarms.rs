@@ -39,13 +39,16 @@ impl Live {
         sql("alarms", || conn.prepare_cached(&select)?.query_row([due(now_us)], alarm).optional())
     }
 
-    /// An alarm for a past time is due now, behind those that are waiting: otherwise one that sets itself again could keep all
-    /// others from firing.
+    /// Sets the alarm `name` for the time `at_us`, in place of an earlier one of that name.
+    ///
+    /// An alarm for a past time is due at `now_us`, behind those that are waiting. Otherwise an alarm that sets itself
+    /// again could keep all others from firing.
     pub(crate) fn set_alarm(
         &mut self,
         conn: &Connection,
         name: &str,
-        (at_us, now_us): (u64, u64),
+        at_us: u64,
+        now_us: u64,
         payload: &[u8],
     ) -> Result<i64, MachineFault> {
         let freed = self.remove_alarm(conn, name)?;
@@ -60,6 +63,7 @@ impl Live {
         Ok(freed + ALARM_BYTES + (name.len() + payload.len()) as i64)
     }
 
+    /// Removes the alarm with this name, if there is one.
     pub(crate) fn remove_alarm(&mut self, conn: &Connection, name: &str) -> Result<i64, MachineFault> {
         if self.alarms.count == 0 {
             return Ok(0);
@@ -92,7 +96,8 @@ impl Live {
         Ok(())
     }
 
-    /// Makes a parked alarm due at this time, with all attempts. Returns whether there was one of this name.
+    /// Makes a parked alarm due at `now_us`, and resets its count of failures. Returns whether a parked alarm has this
+    /// name.
     pub(crate) fn resume(&mut self, conn: &Connection, name: &str, now_us: u64) -> Result<bool, MachineFault> {
         if self.alarms.parked == 0 {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! The table `_telegraft_events`: one row for each entry that has events, appended at its end and removed at its beginning.
+//! The table `_telegraft_events`: one row for each entry that has events, appended at its end and removed at its
+//! beginning.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ const ROW_BYTES: u64 = 16;
 const SLACK_DIVISOR: u64 = 16;
 /// Maximum of that part, in bytes.
 const SLACK_BYTES_MAX: u64 = 256 << 10;
-/// Number of rows after which an entry stops removing, once it has made room for its own events. The next entries continue.
+/// Number of rows after which an entry stops removing, once it has made room for its own events. The next entries
+/// continue.
 const REMOVED_MAX: usize = 4_096;
 
 /// The events of one entry. The number of each is its place in the list.
@@ -48,7 +50,8 @@ impl Live {
     pub(crate) fn append(
         &mut self,
         conn: &Connection,
-        (index, time_us): (Index, u64),
+        index: Index,
+        time_us: u64,
         events: Vec<StoredEvent>,
     ) -> Result<EntryEvents, MachineFault> {
         let stored = StoredEvents { events };
@@ -66,12 +69,15 @@ impl Live {
     pub(crate) fn clear_events(&mut self, conn: &Connection, index: Index) -> Result<(), MachineFault> {
         if self.has_tables {
             sql("events", || conn.execute_batch("DELETE FROM _telegraft_events"))?;
-            (self.bytes_used, self.removed, self.oldest_us) = (0, index, None);
+            self.bytes_used = 0;
+            self.removed = index;
+            self.oldest_us = None;
         }
         Ok(())
     }
 
-    /// Whether events are to be removed at this time, if the machine's data leaves `free_bytes` of its limit.
+    /// Whether old events must be removed at the time `now_us`. `free_bytes` is what the machine's data leaves of its
+    /// limit. The ages get a slack of 1/16, so that a removal finds a batch of events, and not one in each entry.
     pub(crate) fn exceeds_window(&self, now_us: u64, free_bytes: u64) -> bool {
         self.oldest_us.map(|time| now_us.saturating_sub(time)).is_some_and(|age_us| {
             let bytes = self.window.bytes_at(age_us.saturating_sub(Window::UNCHARGED_US / SLACK_DIVISOR), free_bytes);
@@ -79,13 +85,14 @@ impl Live {
         })
     }
 
-    /// Removes the oldest events, until the others fit into the window. `before` is their size before this entry.
+    /// Removes the oldest events, until the others fit into the window with some slack. `bytes_before` is the size of
+    /// all events before the open entry: once the size is back to that, the entry stops after [`REMOVED_MAX`] rows.
     pub(crate) fn trim(
         &mut self,
         conn: &Connection,
         now_us: u64,
         free_bytes: u64,
-        before: u64,
+        bytes_before: u64,
     ) -> Result<(), MachineFault> {
         sql("events", || {
             let mut oldest =
@@ -98,7 +105,7 @@ impl Live {
                 let age_us = now_us.saturating_sub(time_us);
                 let bytes = self.window.bytes_at(age_us, free_bytes);
                 let fits = self.bytes_used <= bytes - (bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
-                if (fits && age_us <= self.window.age_us) || (count >= REMOVED_MAX && self.bytes_used <= before) {
+                if (fits && age_us <= self.window.age_us) || (count >= REMOVED_MAX && self.bytes_used <= bytes_before) {
                     break;
                 }
                 self.removed = row.get::<_, i64>(0)? as u64;
@@ -122,8 +129,8 @@ pub(crate) fn last_before(conn: &Connection, time_us: u64) -> Result<Index, Mach
     })
 }
 
-/// Reads the events after an entry, in a state that has applied the entry `applied`. Ends with the entry at which they reach
-/// `bytes_max`.
+/// Reads the events after an entry, in a state that has applied the entry `applied`. Ends with the entry at which they
+/// reach `bytes_max`.
 pub(crate) fn read(
     conn: &Connection,
     after: Index,

@@ -1,5 +1,5 @@
-//! The tables for events and alarms, and [`Live`], the part of them that is kept in memory. They are created by the first
-//! entry that needs them, so a machine without events and alarms has the file and the digests that it always had.
+//! The tables for events and alarms, and [`Live`], the part of them that is kept in memory. They are created by the
+//! first entry that needs them, so a machine without events and alarms has the file and the digests that it always had.
 
 pub(crate) mod alarms;
 pub(crate) mod events;
@@ -44,8 +44,10 @@ impl Window {
         Self { bytes: self.bytes.clamp(min.bytes, max.bytes), age_us: self.age_us.clamp(min.age_us, max.age_us) }
     }
 
-    /// The size that the events may have while the oldest is `age_us` old. Events are charged to the machine: they must fit
-    /// into `free_bytes`, which its data leaves of its limit. But not before webhooks have had time to send them.
+    /// The size that all events may have while the oldest is `age_us` old, in bytes.
+    ///
+    /// Events count toward the machine's limit, so they must fit into `free_bytes`, which its data leaves of that
+    /// limit. Young events are exempt, so that webhooks have time to send them even from a full machine.
     pub(crate) fn bytes_at(self, age_us: u64, free_bytes: u64) -> u64 {
         if age_us <= Self::UNCHARGED_US { self.bytes } else { self.bytes.min(free_bytes) }
     }

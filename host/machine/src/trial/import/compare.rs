@@ -1,5 +1,6 @@
-//! Compares a table that was copied with the file's. The machine's SQLite computes generated columns again, and may get other
-//! values than the program that wrote the file. A conflict clause can then even drop a row. And not all UTF-16 has a form in UTF-8.
+//! Compares a table that was copied with the file's. The machine's SQLite computes generated columns again, and may get
+//! other values than the program that wrote the file. A conflict clause can then even drop a row. And not all UTF-16
+//! has a form in UTF-8.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +52,8 @@ pub(super) fn compare(
     columns.chunks(COLUMNS_PER_PASS).try_for_each(|columns| compare_columns(source, copy, table, columns, report))
 }
 
+/// Compares some `columns` of a table, row by row. Each row of the file is looked up in `copy` by its key, or by its
+/// position if the table has no usable key.
 fn compare_columns(
     source: &Source,
     copy: &Connection,
@@ -63,6 +66,8 @@ fn compare_columns(
     let keys = source.key(table)?;
     let decode = source.utf16()?;
     let quoted: Vec<String> = columns.iter().map(|column| quote(column)).collect();
+    // The texts of a file in UTF-16 are read as their bytes and decoded here, because SQLite's conversion would hide
+    // what it changes.
     let unconverted = quoted.iter().map(|column| match decode {
         Some(_) => format!("iif(typeof({column}) = 'text', CAST({column} AS BLOB), {column})"),
         None => column.clone(),
@@ -82,7 +87,7 @@ fn compare_columns(
     while let Some(row) = rows.next()? {
         number += 1;
         let key = (columns.len()..listed.len()).map(|at| row.get_ref(at)).collect::<Result<Vec<_>, _>>()?;
-        let which = || match key[..] {
+        let describe_row = || match key[..] {
             [] => format!("row {number}"),
             _ => format!("key {}", key.iter().copied().map(shown).collect::<Vec<_>>().join(", ")),
         };
@@ -90,7 +95,7 @@ fn compare_columns(
             by_key.query(params_from_iter(key.iter().copied().map(ToSqlOutput::Borrowed))).map_err(unread)?;
         let copied = if keys.is_empty() { copies.next() } else { found.next() };
         let Some(copied) = copied.map_err(unread)? else {
-            lost.add(which);
+            lost.add(describe_row);
             continue;
         };
         for at in 0..columns.len() {
@@ -102,7 +107,10 @@ fn compare_columns(
             };
             let old = text.as_deref().map_or(old, ValueRef::from);
             if old != new {
-                changed.entry(at).or_default().add(|| format!("{} becomes {} at {}", shown(old), shown(new), which()));
+                changed
+                    .entry(at)
+                    .or_default()
+                    .add(|| format!("{} becomes {} at {}", shown(old), shown(new), describe_row()));
             }
         }
     }
@@ -111,7 +119,7 @@ fn compare_columns(
     }
     if lost.count > 0 {
         let why = format!("its ON CONFLICT clause would drop rows, because their values change {}", lost.listed());
-        report.refuse(("table", table), why, Remedy::Change);
+        report.refuse("table", table, why, Remedy::Change);
     }
     Ok(())
 }

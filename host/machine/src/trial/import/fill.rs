@@ -1,5 +1,6 @@
-//! Copies the objects and rows of a file into a new machine's database. Every statement runs as a module's, so whatever a module
-//! could not have made is found, and sizes and offsets are recorded as for its own rows. It continues after each problem.
+//! Copies the objects and rows of a file into a new machine's database. Every statement runs as a module's, so whatever
+//! a module could not have made is found, and sizes and offsets are recorded as for its own rows. It continues after
+//! each problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,8 @@ impl Filler<'_> {
         let mut tables: Vec<_> = of_kind("table").collect();
         let views: Vec<_> = of_kind("view").collect();
         let mut triggers: Vec<_> = of_kind("trigger").collect();
-        // No index can be made once the schema has a longer definition.
+        // Tables with a definition longer than `KEY_BYTES_MAX` come last, because no index can be made once the schema
+        // has one.
         tables.sort_by_key(|table| i32::try_from(table.sql.len()).map_or(true, |bytes| bytes > KEY_BYTES_MAX));
         self.to.effects().begin(i64::MAX);
         self.enforce_constraints(false)?;
@@ -66,7 +68,7 @@ impl Filler<'_> {
                 made.insert(view.name.to_ascii_lowercase());
             }
         }
-        // Other triggers may write to a view, which needs its own for that.
+        // The triggers of views come first: other triggers may write to a view, which needs its own triggers for that.
         triggers.sort_by_key(|trigger| !views.iter().any(|view| view.name.eq_ignore_ascii_case(&trigger.table)));
         for trigger in triggers.iter().filter(|trigger| is_made(&made, &trigger.table)) {
             self.trigger(trigger)?;
@@ -81,7 +83,8 @@ impl Filler<'_> {
         Ok(u64::try_from(self.to.effects().grown()).unwrap_or_default())
     }
 
-    /// Rows come in any order, and a CHECK constraint may depend on the time at which its row was written.
+    /// Turns foreign keys and CHECK constraints on or off. They are off while rows are copied, because rows come in any
+    /// order, and a CHECK constraint may depend on the time at which its row was written.
     fn enforce_constraints(&mut self, on: bool) -> Result<(), MachineFault> {
         let conn = self.to.host();
         sql("the settings of the new database", || {
@@ -130,14 +133,18 @@ impl Filler<'_> {
         // With the longest reach it never has to begin again, which would need a savepoint.
         let longest = i32::try_from(self.limits.value_bytes).ok();
         let Err(error) = self.with_reach(longest, |to| to.execute(&object.sql, &[]))? else { return Ok(true) };
-        self.report.refuse(object.id(), error.into_message(), Remedy::Change);
+        self.report.refuse_object(object, error.into_message(), Remedy::Change);
         Ok(false)
     }
 
     /// Creates a table with its rows, and then its indexes, which is faster. Returns whether the table was created.
     fn table(&mut self, table: &Object) -> Result<bool, ImportError> {
         if table.is_virtual() {
-            self.report.refuse(table.id(), "virtual tables are not available to a module".to_owned(), Remedy::Replace);
+            self.report.refuse_object(
+                table,
+                "virtual tables are not available to a module".to_owned(),
+                Remedy::Replace,
+            );
             return Ok(false);
         }
         if !self.create(table)? {
@@ -156,6 +163,8 @@ impl Filler<'_> {
         Ok(true)
     }
 
+    /// Copies a table's rows one by one, and reports those that are refused, once for each remedy. If all were
+    /// accepted, compares the copy with the file.
     fn copy_rows(&mut self, table: &Object) -> Result<(), ImportError> {
         let source = self.source;
         let name = quote(&table.name);
@@ -193,7 +202,7 @@ impl Filler<'_> {
         }
         for (remedy, Refused { count, first }) in refused {
             let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-            self.report.refuse(table.id(), format!("{first}{more}"), remedy);
+            self.report.refuse_object(table, format!("{first}{more}"), remedy);
         }
         if unreadable > 0 {
             self.report.notes.push(format!(
@@ -205,11 +214,12 @@ impl Filler<'_> {
         Ok(())
     }
 
+    /// Copies a table's counter of AUTOINCREMENT.
     fn copy_sequence(&mut self, table: &Object) -> Result<(), ImportError> {
         let Some(last) = self.source.sequence(&table.name)? else { return Ok(()) };
         if last == i64::MAX {
             // SQLite would answer the next insertion as if the disk were full.
-            self.report.refuse(table.id(), "AUTOINCREMENT has used the largest id".to_owned(), Remedy::Change);
+            self.report.refuse_object(table, "AUTOINCREMENT has used the largest id".to_owned(), Remedy::Change);
         }
         let conn = self.to.host();
         Ok(sql("the counters of AUTOINCREMENT", || {
@@ -224,7 +234,8 @@ impl Filler<'_> {
         })?)
     }
 
-    /// Checks that a module can add rows to a table, and that its foreign keys hold. The `missing` tables have their own problems.
+    /// Checks that a module can add rows to a table, and that its foreign keys hold. The `missing` tables have their
+    /// own problems.
     fn check_table(&mut self, table: &Object, missing: &[&str]) -> Result<(), MachineFault> {
         let parents: Vec<String> = self.names("SELECT \"table\" FROM pragma_foreign_key_list(?1)", &table.name)?;
         if parents.iter().any(|parent| missing.iter().any(|name| name.eq_ignore_ascii_case(parent))) {
@@ -233,12 +244,12 @@ impl Filler<'_> {
         let is_copied = |parent: &&String| self.source.objects.iter().any(|one| one.name.eq_ignore_ascii_case(parent));
         if let Some(parent) = parents.iter().find(|parent| !is_copied(parent)) {
             let why = format!("it has a foreign key to the table {parent}, which is left out or not in the file");
-            self.report.refuse(table.id(), why, Remedy::Change);
+            self.report.refuse_object(table, why, Remedy::Change);
             return Ok(());
         }
         let insertion = format!("INSERT INTO {} DEFAULT VALUES", quote(&table.name));
         if let Err(error) = self.as_guest(|to| to.check_change(&insertion, 0))? {
-            self.report.refuse(table.id(), format!("no row can be added: {}", error.into_message()), Remedy::Change);
+            self.report.refuse_object(table, format!("no row can be added: {}", error.into_message()), Remedy::Change);
             return Ok(());
         }
         let orphans: Vec<(String, i64)> = sql("the foreign keys", || {
@@ -251,7 +262,7 @@ impl Filler<'_> {
             if self.allows_orphans {
                 self.report.notes.push(format!("in {}, {why}", table.name));
             } else {
-                self.report.refuse(table.id(), why, Remedy::Orphans);
+                self.report.refuse_object(table, why, Remedy::Orphans);
             }
         }
         Ok(())
@@ -265,8 +276,8 @@ impl Filler<'_> {
         }
         let after = self.mistakes_of_changes(&trigger.table)?;
         let Some(why) = after.into_iter().find(|why| !before.contains(why)) else { return Ok(()) };
-        self.report.refuse(trigger.id(), why, Remedy::Change);
-        // Otherwise it would be taken for a mistake of the next ones.
+        self.report.refuse_object(trigger, why, Remedy::Change);
+        // The trigger is dropped again, or its error would be blamed on the next triggers.
         self.as_guest(|to| to.execute(&format!("DROP TRIGGER {}", quote(&trigger.name)), &[])).map(drop)
     }
 
@@ -302,7 +313,8 @@ fn read_row(row: &Row<'_>, values: &mut Vec<Value>, places: &mut [&str]) -> rusq
             ValueRef::Blob(blob) => Value::Blob(blob.to_vec()),
             ValueRef::Text(text) => String::from_utf8(text.to_vec()).map_or_else(
                 |bad| {
-                    (*place, has_bad_text) = ("CAST(? AS TEXT)", true);
+                    *place = "CAST(? AS TEXT)";
+                    has_bad_text = true;
                     Value::Blob(bad.into_bytes())
                 },
                 Value::Text,
@@ -318,7 +330,8 @@ mod tests {
 
     use super::*;
 
-    /// The notes and problems of a file. Its schema then says `new` for `old`, as if another SQLite had computed its values.
+    /// The notes and problems of a file. Its schema then says `new` for `old`, as if another SQLite had computed its
+    /// values.
     fn findings(script: &str, old: &str, new: &str) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("app.db");

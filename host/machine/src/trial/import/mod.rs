@@ -36,7 +36,7 @@ use crate::{
     apply::machine::SqliteMachine,
     modules::catalog,
     options::MachineOptions,
-    snapshots::backup::back_up,
+    snapshots::backup::{Label, back_up_marked},
     state::{
         history::{self, Happened},
         limits::{self, Limits},
@@ -59,9 +59,8 @@ pub struct SqliteImport<'a> {
     pub limits: Limits,
     /// The component that is activated.
     pub module: Option<Bytes>,
-    /// The module's schema version that the file has, or 0 for none. Unless it is given or an export has recorded it,
-    /// that is the newest one if the file has
-    /// one of the module's tables.
+    /// The module's schema version that the file has, or 0 for none. If it is not given, and no export has recorded it,
+    /// the file is taken to have the newest version, provided that it has one of the module's tables.
     pub schema_version: Option<u32>,
     /// Whether the schema may differ from the one that the module's migrations create.
     pub allows_differences: bool,
@@ -110,8 +109,10 @@ impl SqliteImport<'_> {
             if let Some(probed) = probed {
                 self.take_schema(&mut machine, &probed, self.schema_version.or(exported), &mut report)?;
             }
-            if let Some(to) = backup.filter(|_| report.problems.is_empty()) {
-                back_up(&reader, (&self.part("copy")?, 0), ("", name), to, &|| false)?;
+            if report.problems.is_empty()
+                && let Some(to) = backup
+            {
+                back_up_marked(&reader, &self.part("copy")?, 0, Label::new("", name), to, &|| false)?;
             }
             Ok(report)
         })
@@ -154,7 +155,7 @@ impl SqliteImport<'_> {
                 "the rows have {} bytes, over the limit of {} (database_bytes)",
                 meta.data_bytes, limits.database_bytes
             );
-            report.refuse(("file", ""), why, Remedy::Limit);
+            report.refuse("file", "", why, Remedy::Limit);
         }
         let file = self.file.file_name().unwrap_or_default().to_string_lossy();
         limits::write(to.host(), &limits)?;
@@ -164,7 +165,8 @@ impl SqliteImport<'_> {
         Ok(to.close()?)
     }
 
-    /// Activates the module with only the migrations that the file lacks, and compares the result with what all of them create.
+    /// Activates the module with only the migrations that the file lacks, and compares the result with what all of them
+    /// create.
     fn take_schema(
         &self,
         machine: &mut SqliteMachine,
@@ -189,18 +191,20 @@ impl SqliteImport<'_> {
             catalog::set_schema_version(conn, &inspection.name, version)?;
         }
         activate(machine, candidate, inspection)?;
-        let has = Shape::read(machine.core().conn()?)?;
-        for (object, why) in shape.differences(&has) {
+        let actual = Shape::read(machine.core().conn()?)?;
+        for (object, why) in shape.differences(&actual) {
             if self.allows_differences {
                 report.notes.push(format!("the {} {} differs: {why}", object.kind, object.name));
             } else {
-                report.refuse(object.id(), why, Remedy::Schema);
+                report.refuse_object(object, why, Remedy::Schema);
             }
         }
-        let more = has.beyond(shape).map(|object| &*object.name);
-        let more: Vec<&str> = more.filter(|name| !BACKFILL_TABLES.contains(name)).collect();
-        if !more.is_empty() {
-            report.notes.push(format!("these stay, although the module does not create them: {}", more.join(", ")));
+        let extra_objects = actual.beyond(shape).map(|object| &*object.name);
+        let extra_objects: Vec<&str> = extra_objects.filter(|name| !BACKFILL_TABLES.contains(name)).collect();
+        if !extra_objects.is_empty() {
+            report
+                .notes
+                .push(format!("these stay, although the module does not create them: {}", extra_objects.join(", ")));
         }
         if *adds_data && from_schema.is_some() {
             let note = "the module's migrations also add rows, set alarms or make calls. Those that have not run have done none of that";

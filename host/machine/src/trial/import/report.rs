@@ -89,7 +89,8 @@ impl From<MachineFault> for ImportError {
 }
 
 impl ImportReport {
-    pub(super) fn refuse(&mut self, (kind, name): (&str, &str), why: String, remedy: Remedy) {
+    /// Adds a problem of the object with this kind and name.
+    pub(super) fn refuse(&mut self, kind: &str, name: &str, why: String, remedy: Remedy) {
         self.problems.push(ImportProblem { kind: kind.to_owned(), name: name.to_owned(), why, remedy });
     }
 }

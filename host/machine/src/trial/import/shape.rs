@@ -1,5 +1,6 @@
-//! Compares the schema of a file with the one that a module's migrations create. Two programs spell the same table differently, so
-//! tables are compared by what SQLite says of their columns and keys. That leaves out CHECK constraints and collations.
+//! Compares the schema of a file with the one that a module's migrations create. Two programs spell the same table
+//! differently, so tables are compared by what SQLite says of their columns and keys. That leaves out CHECK constraints
+//! and collations.
 
 use std::collections::BTreeMap;
 
@@ -73,10 +74,10 @@ impl Shape {
                 let own: Vec<&str> = own.map(|(_, shown)| &**shown).collect();
                 (!own.is_empty()).then(|| format!("only {whose} has {}", own.join(" and ")))
             };
-            let said: Vec<String> =
+            let findings: Vec<String> =
                 [only("the module", parts, others), only("the file", others, parts)].into_iter().flatten().collect();
-            if !said.is_empty() {
-                return Some((object, said.join("; ")));
+            if !findings.is_empty() {
+                return Some((object, findings.join("; ")));
             }
             let is_in_order = parts.iter().zip(others).all(|((one, _), (other, _))| one == other);
             (!is_in_order).then(|| (object, "the module has its columns in another order".to_owned()))

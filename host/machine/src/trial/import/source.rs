@@ -5,14 +5,15 @@ use std::{fs::File, io::Read as _, path::Path, time::Duration};
 use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi::SQLITE_READONLY_ROLLBACK};
 use telegraft_sqlite::{files::with_suffix, is_guests, is_without_rowid, quote};
 
-use super::report::ImportError;
+use super::report::{ImportError, ImportReport, Remedy};
 use crate::read::export::application_id;
 
 /// How long to wait for a program that is writing to the file.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
-/// Where a file's header has the version that is needed to write it (<https://www.sqlite.org/fileformat.html>), and its value in
-/// WAL mode.
-const WAL_MODE: (usize, u8) = (18, 2);
+/// Where a file's header has the version that is needed to write it (<https://www.sqlite.org/fileformat.html>).
+const WRITE_VERSION_OFFSET: usize = 18;
+/// That version in WAL mode.
+const WAL_WRITE_VERSION: u8 = 2;
 /// SQLite's modules of virtual tables, and the endings of the tables in which they keep their data.
 const SHADOWS: [(&[&str], &[&str]); 4] = [
     (&["fts3"], &["content", "segdir", "segments", "stat"]),
@@ -21,7 +22,8 @@ const SHADOWS: [(&[&str], &[&str]); 4] = [
     (&["geopoly", "rtree", "rtree_i32"], &["node", "parent", "rowid"]),
 ];
 
-/// The options with which a module makes no table with an ending. A table of that name is then the application's.
+/// Options of virtual tables, each with the ending of a shadow table that is not created with it. A table of that name
+/// then belongs to the application.
 const NOT_MADE: [(&str, &str); 3] =
     [("content=", "content"), ("columnsize=0", "docsize"), ("matchinfo=fts3", "docsize")];
 
@@ -34,11 +36,14 @@ pub(super) struct Object {
     pub sql: String,
 }
 
-impl Object {
-    pub(super) fn id(&self) -> (&str, &str) {
-        (&self.kind, &self.name)
+impl ImportReport {
+    /// Adds a problem of a table, index, view or trigger.
+    pub(super) fn refuse_object(&mut self, object: &Object, why: String, remedy: Remedy) {
+        self.refuse(&object.kind, &object.name, why, remedy);
     }
+}
 
+impl Object {
     pub(super) fn is_virtual(&self) -> bool {
         self.sql.get(..14).is_some_and(|words| words.eq_ignore_ascii_case("CREATE VIRTUAL"))
     }
@@ -183,10 +188,12 @@ impl Source {
     pub(super) fn exported_version(&self, module: &str) -> rusqlite::Result<Option<u32>> {
         let read = |name| self.conn.pragma_query_value(None, name, |row| row.get::<_, i32>(0));
         let is_exported = read("application_id")? == application_id(module);
-        Ok(Some(read("user_version")?.cast_unsigned()).filter(|_| is_exported))
+        let version = read("user_version")?.cast_unsigned();
+        Ok(is_exported.then_some(version))
     }
 
-    /// What the file has besides its objects, and a machine has not. With `uses_version`, its user_version is not among that.
+    /// What the file has besides its objects, and a machine has not. With `uses_version`, its user_version is not among
+    /// that.
     pub(super) fn left_out(&self, uses_version: bool) -> rusqlite::Result<Vec<String>> {
         let version: i64 = self.conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
         let statistics = "the statistics of ANALYZE are left out: a machine plans its queries without them";
@@ -202,13 +209,15 @@ impl Source {
     }
 }
 
+/// Opens the file for reading, and begins the one transaction in which all of it is read.
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     // SQLite looks for the WAL beside the file that a link leads to.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let mut header = [0; WAL_MODE.0 + 1];
-    let is_wal =
-        File::open(&path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header[WAL_MODE.0] == WAL_MODE.1;
-    // Without a WAL no program has such a file open. SQLite would create one, and leave it there.
+    let mut header = [0; WRITE_VERSION_OFFSET + 1];
+    let is_wal = File::open(&path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+        && header[WRITE_VERSION_OFFSET] == WAL_WRITE_VERSION;
+    // If a file in WAL mode has no WAL, no program has it open. It is then opened as immutable, because SQLite would
+    // otherwise create a WAL, and leave it there.
     let is_at_rest = is_wal && !with_suffix(&path, "-wal").exists();
     let escaped: String = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
