@@ -1,4 +1,5 @@
-//! Fits a restore to the cluster that receives it: which machines stay, and about which calls they disagree with the restored ones.
+//! Fits a restore to the cluster that receives it: which machines stay, and about which calls they disagree with the
+//! restored ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,8 @@ pub type Told = (String, bool, Exchanges);
 pub struct Before {
     /// The planned machines that it has, with data of their own, and their groups.
     pub existing: BTreeMap<String, u64>,
-    /// Whether it has the `main` of a new cluster. That one does not count, because it can have no data before its first module.
+    /// Whether it has the `main` of a new cluster. That one does not count, because it can have no data before its
+    /// first module.
     pub has_empty_main: bool,
     /// Whether it has machines that are not in the plan.
     pub has_others: bool,
@@ -44,8 +46,9 @@ impl Before {
         Self { existing, has_empty_main, has_others: !others.is_empty(), last_group, is_being_filled }
     }
 
-    /// Whether the cluster keeps the machine that it has under a planned name. A restore that `replaces` keeps only those that
-    /// it has made itself: their groups come after the one from which it `continues`.
+    /// Whether the cluster keeps its machine of this planned name, instead of getting the restored one. A restore that
+    /// `replaces` machines keeps only those that its earlier attempt has made: their groups are higher than
+    /// `continues`, the newest group before that attempt.
     pub fn keeps(&self, name: &str, replaces: bool, continues: Option<u64>) -> bool {
         self.existing.get(name).is_some_and(|group| !replaces || continues.is_some_and(|last| *group > last))
     }
@@ -69,41 +72,49 @@ pub fn have_calls(arriving: &[Arriving<'_>], leaving: &BTreeMap<String, Exchange
     ledgers.any(|ledger| !ledger.is_empty())
 }
 
-/// What the arriving machines disagree about with those that stay, and the moment whose parties that refers to.
+/// Finds the disagreements between an arriving machine and one that stays. `leaving` has the calls of the machines that
+/// are replaced, by name. Also returns the cut to whose parties the disagreements refer.
 pub fn disagreements(
     arriving: &[Arriving<'_>],
     leaving: &BTreeMap<String, Exchanges>,
     staying: Vec<Told>,
 ) -> (Moment, Vec<Disagreement>) {
-    let party = |one: &Arriving<'_>| {
-        let origins =
-            [one.origin].into_iter().chain(leaving.get(one.replaces).map(|old| origin_id(&old.origin))).collect();
-        let name = one.name.to_owned();
-        let timeline = one.timeline.without_past();
+    let party = |machine: &Arriving<'_>| {
+        let origins = [machine.origin]
+            .into_iter()
+            .chain(leaving.get(machine.replaces).map(|old| origin_id(&old.origin)))
+            .collect();
+        let name = machine.name.to_owned();
+        let timeline = machine.timeline.without_past();
         Party { name, origins, complete_us: timeline.time_us(), timeline, is_missing: false }
     };
-    let mut moment = Moment { parties: arriving.iter().map(party).collect() };
-    add_running(&mut moment, staying);
-    for (at, one) in arriving.iter().enumerate() {
-        leaving.get(one.replaces).inspect(|old| moment.replaces(at, &old.ledger));
+    let mut cut = Moment { parties: arriving.iter().map(party).collect() };
+    add_running(&mut cut, staying);
+    for (at, machine) in arriving.iter().enumerate() {
+        if let Some(old) = leaving.get(machine.replaces) {
+            cut.replaces(at, &old.ledger);
+        }
     }
-    let mut found = moment.disagreements();
-    found.retain(|one| (one.sender < arriving.len()) != (one.receiver < arriving.len()));
-    (moment, found)
+    let mut disagreements = cut.disagreements();
+    // The arriving machines are the first parties, so this keeps the pairs with exactly one of them.
+    disagreements.retain(|pair| (pair.sender < arriving.len()) != (pair.receiver < arriving.len()));
+    (cut, disagreements)
 }
 
-/// Adds running machines. Of those that continue the same machine, only one counts: the others are copies to look at.
-fn add_running(moment: &mut Moment, mut all: Vec<Told>) {
-    let known = moment.parties.iter().flat_map(|party| party.origins.iter().copied());
-    let mut known: BTreeSet<u64> = known.chain(all.iter().map(|(.., told)| origin_id(&told.origin))).collect();
-    all.sort_by_key(|(_, is_held, _)| *is_held);
-    for (name, is_held, Exchanges { origin, source, ledger }) in all {
+/// Adds running machines as parties. A machine that was restored from another one is also known by that one's origin,
+/// unless a party has that origin already. In that case a held machine is left out, because it is only a copy to look
+/// at. Machines that are not held get the first choice.
+fn add_running(cut: &mut Moment, mut machines: Vec<Told>) {
+    let known = cut.parties.iter().flat_map(|party| party.origins.iter().copied());
+    let mut known: BTreeSet<u64> = known.chain(machines.iter().map(|(.., calls)| origin_id(&calls.origin))).collect();
+    machines.sort_by_key(|(_, is_held, _)| *is_held);
+    for (name, is_held, Exchanges { origin, source, ledger }) in machines {
         let mut origins = vec![origin_id(&origin)];
         match origin_id(&source) {
             source @ 1.. if known.insert(source) => origins.push(source),
             1.. if is_held => continue,
             _ => {}
         }
-        moment.parties.push(running(name, origins, ledger));
+        cut.parties.push(running(name, origins, ledger));
     }
 }

@@ -1,5 +1,5 @@
-//! Compressed backups: gzip (RFC 1952) and Zstandard (RFC 8878). A file that is written gets the format of its name. One that
-//! is read is recognized by its content, because earlier versions wrote plain files under any name.
+//! Compressed backups: gzip (RFC 1952) and Zstandard (RFC 8878). A file that is written gets the format of its name.
+//! One that is read is recognized by its content, because earlier versions wrote plain files under any name.
 
 use std::{
     io::{self, Cursor, Read, Write},
@@ -11,7 +11,8 @@ use flate2::{read::MultiGzDecoder, write::GzEncoder};
 /// Number of bytes at the beginning of a file by which its format is recognized: one header of a tar archive.
 const HEAD_BYTES: u64 = 512;
 
-/// Formats that are recognized but not supported: the first bytes, the ending of names, and the command that unpacks them.
+/// Formats that are recognized but not supported: the first bytes, the ending of names, and the command that unpacks
+/// them.
 const OTHERS: [(&[u8], &str, &str); 4] = [
     (b"\xfd7zXZ\0", "xz", "xz -dc"),
     (b"BZh", "bz2", "bzip2 -dc"),

@@ -1,8 +1,10 @@
-//! One moment of several machines: the newest states at which no machine has a call that its sender has not made, or a result that
-//! its receiver has not given. The numbers of the streams decide that, because the clocks of the leaders differ.
+//! Finds a *consistent cut* of several machines: the newest states at which no machine has applied a call that its
+//! sender has not made, or has a result that its receiver has not given. The numbers of the calls in each stream decide
+//! that, and not times, because the clocks of the leaders differ.
 //!
-//! A machine that is ahead of another one goes back to just before the entry that depends on what the other one lacks. That may put a
-//! third one ahead, so this is repeated. No step undoes more than it must, so the result is the newest moment that exists.
+//! A machine that is ahead of another one goes back to just before the entry that depends on what the other one lacks.
+//! That may put a third one ahead, so this is repeated. No step undoes more than it must, so the result is the newest
+//! cut that exists.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +15,9 @@ use telegraft_machine::{Fact, Ledger, origin_beside};
 
 use crate::timeline::Timeline;
 
-/// How much older than the end of a machine's timeline an entry may be that is only guessed to depend on that machine, in
-/// microseconds. An older one concerns a predecessor, and the cluster has run with it.
+/// Bounds how far a guessed disagreement may take a machine back: not to entries that are this much older than the end
+/// of the other machine's timeline, in microseconds. An older entry concerns a predecessor of that machine, and the
+/// cluster has run with it.
 const GUESSED_AGE_MAX_US: u64 = 60_000_000;
 
 /// One of the machines.
@@ -22,12 +25,13 @@ const GUESSED_AGE_MAX_US: u64 = 60_000_000;
 pub struct Party {
     /// Its name.
     pub name: String,
-    /// The [origins](telegraft_machine::origin_id) by which other machines may know it; its own first. An earlier party has precedence.
+    /// The [origins](telegraft_machine::origin_id) by which other machines may know it; its own first. An earlier party
+    /// has precedence.
     pub origins: Vec<u64>,
     /// Its calls.
     pub timeline: Timeline,
-    /// The time up to which it is known to lack nothing, in microseconds since the Unix epoch. Only matters for calls from before
-    /// feature level 11.
+    /// The time up to which it is known to lack nothing, in microseconds since the Unix epoch. Only matters for calls
+    /// from before feature level 11.
     pub complete_us: u64,
     /// Whether it stands for a machine of which nothing was saved.
     pub is_missing: bool,
@@ -49,15 +53,16 @@ pub enum Discord {
 /// Two machines whose states do not belong to one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disagreement {
-    /// The place of the sender among the parties.
+    /// The position of the sender in [`Moment::parties`].
     pub sender: usize,
-    /// That of the receiver.
+    /// The position of the receiver there.
     pub receiver: usize,
     /// What is wrong.
     pub discord: Discord,
-    /// The calls are among those with these numbers in the sender, which also counts its calls of others.
+    /// A range that contains the numbers of the calls concerned. A sender numbers all its calls together, so the range
+    /// may also contain calls to other machines.
     pub calls: RangeInclusive<u64>,
-    /// The fact that is too high, and the most that it may be.
+    /// The fact that is too high in the ledger of the party that is ahead, and the highest value that would agree.
     excess: (Fact, u64),
     /// Whether the other end of the stream is not known for sure.
     pub is_guessed: bool,
@@ -74,14 +79,14 @@ impl Disagreement {
     }
 }
 
-/// Several machines.
+/// The states of several machines, which [`Moment::settle`] makes consistent.
 #[derive(Debug, Default)]
 pub struct Moment {
     /// The machines.
     pub parties: Vec<Party>,
 }
 
-/// Finds parties.
+/// Finds the position of a party: by its origin, by a stream that it sends, or by its name.
 struct Places<'m> {
     by_origin: BTreeMap<u64, usize>,
     by_stream: BTreeMap<u64, usize>,
@@ -89,29 +94,33 @@ struct Places<'m> {
 }
 
 impl Moment {
-    /// Takes the parties back until they agree, as far as their timelines allow. Returns what remains.
+    /// Takes the parties back until they agree, as far as their timelines allow. Returns the disagreements that remain.
     pub fn settle(&mut self) -> Vec<Disagreement> {
-        let mut hopeless = BTreeSet::new();
+        // The corrections that a timeline has refused. They are not tried again.
+        let mut refused = BTreeSet::new();
         loop {
-            let found = self.disagreements();
+            let disagreements = self.disagreements();
             let mut has_changed = false;
-            for one in found.iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
-                let (ahead, behind) = one.ahead_and_behind();
-                let (fact, allowed) = one.excess;
+            // A mere suspicion takes no machine back.
+            for disagreement in
+                disagreements.iter().filter(|disagreement| disagreement.discord != Discord::MaybeNotGiven)
+            {
+                let (ahead, behind) = disagreement.ahead_and_behind();
+                let (fact, allowed) = disagreement.excess;
                 let Party { timeline, complete_us, .. } = &self.parties[behind];
                 let since_us = timeline.time_us.max(*complete_us).saturating_sub(GUESSED_AGE_MAX_US);
                 let timeline = &mut self.parties[ahead].timeline;
-                if timeline.ledger.get(fact) <= allowed || hopeless.contains(&(ahead, fact, allowed)) {
+                if timeline.ledger.get(fact) <= allowed || refused.contains(&(ahead, fact, allowed)) {
                     continue;
                 }
-                if timeline.go_back(fact, allowed, if one.is_guessed { since_us } else { 0 }) {
+                if timeline.go_back(fact, allowed, if disagreement.is_guessed { since_us } else { 0 }) {
                     has_changed = true;
                 } else {
-                    hopeless.insert((ahead, fact, allowed));
+                    refused.insert((ahead, fact, allowed));
                 }
             }
             if !has_changed {
-                return found;
+                return disagreements;
             }
         }
     }
@@ -135,10 +144,12 @@ impl Moment {
     fn places(&self) -> Places<'_> {
         let (by_origin, by_stream, by_name) = Default::default();
         let mut places = Places { by_origin, by_stream, by_name };
+        // The parties are visited backward, so that an earlier one overwrites a later one with the same origin or name.
         for (at, party) in self.parties.iter().enumerate().rev() {
             places.by_origin.extend(party.origins.iter().filter(|origin| **origin != 0).map(|origin| (*origin, at)));
             places.by_name.insert(&party.name, at);
-            // A clone has the streams of its original, and is behind it.
+            // A clone has the streams of its original, and is behind it. So a stream belongs to a restored party rather
+            // than to a running one, and then to the one that has made more calls.
             let rank = |at: usize| (self.parties[at].timeline.index() > 0, self.ledger(at).get(Fact::Made));
             for (fact, _) in party.timeline.ledger.facts() {
                 if let Fact::Route(stream) | Fact::Pending(stream) = fact {
@@ -154,22 +165,26 @@ impl Moment {
         &self.parties[at].timeline.ledger
     }
 
-    /// Compares a stream that a party has received up to the call `last` with its sender.
+    /// Compares a stream that the party `receiver` has applied up to the call `last` with its sender. `None` if they
+    /// agree, or the sender is not among the parties.
     fn of_received(&self, places: &Places<'_>, receiver: usize, stream: u64, last: u64) -> Option<Disagreement> {
         let timeline = &self.parties[receiver].timeline;
         let (sender, is_guessed) = match timeline.ledger.get(Fact::Sender(stream)) {
+            // Before feature level 11, deliveries did not name their sender, so it must be guessed.
             0 => {
                 let by_name = || places.by_name.get(timeline.callers.get(&stream)?.as_str());
                 (*places.by_stream.get(&stream).or_else(by_name)?, true)
             }
             origin => places.by_origin.get(&origin).map(|at| (*at, self.parties[*at].is_missing))?,
         };
-        let of_sender = self.ledger(sender);
-        let pending = of_sender.get(Fact::Pending(stream));
-        let made = if pending == 0 && of_sender.get(Fact::Route(stream)) == 0 { 0 } else { of_sender.get(Fact::Made) };
+        let sender_ledger = self.ledger(sender);
+        let pending = sender_ledger.get(Fact::Pending(stream));
+        // A sender that knows nothing of the stream has made none of its calls.
+        let made =
+            if pending == 0 && sender_ledger.get(Fact::Route(stream)) == 0 { 0 } else { sender_ledger.get(Fact::Made) };
         let settled = timeline.ledger.get(Fact::Settled(stream));
         let (discord, calls, excess) = if last > made {
-            let first = if of_sender.get(Fact::Made) < last { of_sender.get(Fact::Made) + 1 } else { 1 };
+            let first = if sender_ledger.get(Fact::Made) < last { sender_ledger.get(Fact::Made) + 1 } else { 1 };
             (Discord::NotMade, first..=last, (Fact::Received(stream), made))
         } else if (1..settled).contains(&pending) {
             (Discord::NotKept, pending..=settled - 1, (Fact::Settled(stream), pending))
@@ -196,12 +211,16 @@ impl Moment {
         })
     }
 
-    /// Compares a stream of which the sender has noted no results with the group to which it goes.
+    /// For a sender from before feature level 11, which does not record who has answered its calls: compares a stream
+    /// with the `group` to which it is routed. The sender may have results that the receiver has not given if it has
+    /// ended later calls than the receiver has applied, and its state is newer than the time up to which the receiver
+    /// lacks nothing.
     fn of_route(&self, places: &Places<'_>, sender: usize, stream: u64, group: u64) -> Option<Disagreement> {
         let party = &self.parties[sender];
         let ledger = self.ledger(sender);
         let receiver = *places.by_origin.get(&origin_beside(*party.origins.first()?, group))?;
         let given = self.ledger(receiver).get(Fact::Received(stream));
+        // The newest call that may have ended: the one before the oldest pending call, or else the newest call.
         let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).unwrap_or(ledger.get(Fact::Made));
         let is_unknown = ledger.get(Fact::NotesPeers) == 0 && !ledger.has_answers(stream) && sender != receiver;
         (is_unknown && ended > given && party.timeline.began_us > self.parties[receiver].complete_us).then_some(
@@ -228,17 +247,19 @@ impl Moment {
         facts.filter_map(peer).collect()
     }
 
-    /// Notes that the party at `receiver` takes the place of a machine with this ledger, which says exactly what that has answered.
+    /// Records that the party at `receiver` takes the place of a running machine with the ledger `replaced`. That
+    /// ledger says exactly which calls the old machine has answered, so it completes the ledgers of running senders
+    /// that do not record this themselves.
     pub fn replaces(&mut self, receiver: usize, replaced: &Ledger) {
         let by_stream = self.places().by_stream;
         let Some(&origin) = self.parties[receiver].origins.iter().find(|origin| **origin != 0) else { return };
         for (fact, last) in replaced.facts() {
             let Fact::Received(stream) = fact else { continue };
             // A sender that is restored, now or earlier, or that has noted its answers, has what its own state says.
-            let is_unsure = |Party { timeline, origins, .. }: &Party| {
+            let lacks_answers = |Party { timeline, origins, .. }: &Party| {
                 timeline.index() == 0 && origins.len() == 1 && !timeline.ledger.has_answers(stream)
             };
-            let running = by_stream.get(&stream).filter(|at| is_unsure(&self.parties[**at]));
+            let running = by_stream.get(&stream).filter(|at| lacks_answers(&self.parties[**at]));
             if let Some(ledger) = running.map(|at| &mut self.parties[*at].timeline.ledger) {
                 let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).map_or(last, |ended| ended.min(last));
                 ledger.set(Fact::Answered(stream, origin), ended.max(ledger.get(Fact::Answered(stream, origin))));

@@ -132,10 +132,13 @@ impl Found {
             if Compression::of_content(head).map_err(|error| not_read(&file, error))? != Compression::None {
                 return Ok(Self::Stream(Box::new(reader)));
             }
-            let contents = match is_cluster_backup(head) {
-                of_cluster if verify => Contents::verify(&mut reader, of_cluster),
-                true => inspect_cluster_backup(&mut reader).map(Contents::Cluster),
-                false => inspect_backup(&mut reader).map(|info| Contents::Machine(Box::new(info))),
+            let of_cluster = is_cluster_backup(head);
+            let contents = if verify {
+                Contents::verify(&mut reader, of_cluster)
+            } else if of_cluster {
+                inspect_cluster_backup(&mut reader).map(Contents::Cluster)
+            } else {
+                inspect_backup(&mut reader).map(|info| Contents::Machine(Box::new(info)))
             };
             let contents = contents.map_err(|bad| refused(&file, &bad))?;
             Ok(Self::Plain(Box::new(Backup { file, contents, content: reader.into_content() })))
@@ -150,9 +153,10 @@ async fn in_background<T: Send + 'static>(
     spawn_blocking(read).await.map_err(|error| unusable(&error.into()))?
 }
 
+/// Opens a file in a folder or a bucket. A scheduled backup is put together from the files that it shares with others.
 async fn open(file: &Path) -> Result<Content, Error> {
     // A scheduled backup needs the files beside it, not those beside a link to it.
-    let real = file.is_symlink().then(|| file.canonicalize().ok()).flatten();
+    let real = if file.is_symlink() { file.canonicalize().ok() } else { None };
     let (location, name) = place(real.as_deref().unwrap_or(file))?;
     open_backup(&location, &name).await.map_err(|why| unusable(&why))
 }

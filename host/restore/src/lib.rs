@@ -1,5 +1,5 @@
-//! Plans restores, and computes their states on this computer, from backups and archived logs. It calls no cluster, and prints
-//! nothing: the caller sends the states and the records, and shows the progress, warnings and errors.
+//! Plans restores, and computes their states on this computer, from backups and archived logs. It calls no cluster, and
+//! prints nothing: the caller sends the states and the records, and shows the progress, warnings and errors.
 //!
 //! | modules | own |
 //! |---|---|

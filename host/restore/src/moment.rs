@@ -1,4 +1,5 @@
-//! Takes the machines of a plan to one moment of the calls between them. [`Moment`] decides; this file gets it their states.
+//! Aligns the machines of a plan: lets each end at a consistent cut of the calls between them. [`Moment`] decides where
+//! that is; this file replays the machines to get their timelines.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -56,43 +57,47 @@ pub struct Shortened {
     pub from_us: u64,
 }
 
-/// Lets the planned machines end at the newest moment that they have in common, and with those that were `restored` before. Returns what
-/// that leaves out, and what it cannot mend.
+/// Lets the planned machines end at their newest consistent cut. `restored` has the ledgers of the machines that an
+/// earlier attempt has restored already, by name; those cannot go back. Returns which entries are left out, and the
+/// disagreements that remain.
 pub async fn align(
     plan: &mut Plan,
     compiler: &Compiler,
     restored: BTreeMap<String, Ledger>,
-    tell: &dyn Fn(Progress),
+    report: &dyn Fn(Progress),
 ) -> Aligned {
     let file = plan.file.as_ref();
     let horizon = &plan.horizon;
     let parties = stream::iter(&plan.machines).map(async |machine| {
         let party = match restored.get(&machine.name) {
             Some(ledger) => running(machine.name.clone(), vec![id_of(machine)], ledger.clone()),
-            None => party_of(machine, file, compiler, horizon.complete_us, tell).await,
+            None => party_of(machine, file, compiler, horizon.complete_us, report).await,
         };
-        tell(Progress::ReadOne);
+        report(Progress::ReadOne);
         party
     });
-    let mut moment = Moment { parties: parties.buffered(AT_ONCE).collect().await };
-    tell(Progress::ReadAll);
-    let ends: Vec<u64> = moment.parties.iter().map(|party| party.timeline.index()).collect();
-    add_missing(&mut moment, plan);
+    let mut cut = Moment { parties: parties.buffered(AT_ONCE).collect().await };
+    report(Progress::ReadAll);
+    let end_indexes: Vec<u64> = cut.parties.iter().map(|party| party.timeline.index()).collect();
+    add_missing(&mut cut, plan);
 
     for _ in 0..EARLIER_BACKUPS_MAX {
-        begin_earlier(plan, &mut moment, 1, compiler, tell).await;
+        begin_earlier(plan, &mut cut, 1, compiler, report).await;
     }
-    // The machines that the first attempt has not replaced may have written any number of backups since. Each try replays all the
-    // log after its backup, so the steps double.
+    // A continued restore may have to go back much further, because the machines that the first attempt has not
+    // replaced may have written any number of backups since. Each try replays all the log after its backup, so the
+    // steps double.
     let mut steps = 2_usize;
-    while plan.is_continued && !restored.is_empty() && begin_earlier(plan, &mut moment, steps, compiler, tell).await {
+    while plan.is_continued && !restored.is_empty() && begin_earlier(plan, &mut cut, steps, compiler, report).await {
         steps = steps.saturating_mul(2);
     }
-    let left = moment.settle();
-    let former_names = moment.former_names();
+    let remaining = cut.settle();
+    let former_names = cut.former_names();
 
     let mut shortened = Vec::new();
-    for (((machine, party), end), names) in plan.machines.iter_mut().zip(&moment.parties).zip(ends).zip(former_names) {
+    for (((machine, party), end), names) in
+        plan.machines.iter_mut().zip(&cut.parties).zip(end_indexes).zip(former_names)
+    {
         let index = party.timeline.index();
         match &mut machine.source {
             Source::File(_) => machine.index = machine.index.max(index),
@@ -106,29 +111,33 @@ pub async fn align(
             }
             Source::Archive(_) => {}
         }
-        (machine.timeline, machine.former_names) = (party.timeline.without_past(), names);
+        machine.timeline = party.timeline.without_past();
+        machine.former_names = names;
     }
-    Aligned { moment, left, shortened }
+    Aligned { moment: cut, left: remaining, shortened }
 }
 
-/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others. Returns whether it has
-/// tried any.
+/// A timeline cannot go back beyond the backup from which it was replayed. So this replays each machine that is still
+/// ahead of others again, from up to `steps` backups earlier. Returns whether it has tried that for any machine.
 async fn begin_earlier(
     plan: &mut Plan,
-    moment: &mut Moment,
+    cut: &mut Moment,
     steps: usize,
     compiler: &Compiler,
-    tell: &dyn Fn(Progress),
+    report: &dyn Fn(Progress),
 ) -> bool {
+    // The parties that are ahead, each with whether that is certain, and not only guessed.
     let mut ahead = BTreeMap::<usize, bool>::new();
     let mut has_changed = false;
-    for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
-        *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
+    for disagreement in cut.settle().into_iter().filter(|disagreement| disagreement.discord != Discord::MaybeNotGiven) {
+        *ahead.entry(disagreement.ahead_and_behind().0).or_default() |= !disagreement.is_guessed;
     }
     for (at, is_sure) in ahead {
-        let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0) else {
+        let Some(machine) = plan.machines.get_mut(at) else { continue };
+        // A timeline at the index 0 was not replayed: the machine is running already, or has nothing to compare.
+        if cut.parties[at].timeline.index() == 0 {
             continue;
-        };
+        }
         let Source::Archive(replay) = &mut machine.source else { continue };
         let before = replay.clone();
         // The backup may be ahead of the machine's own archive too.
@@ -142,11 +151,11 @@ async fn begin_earlier(
         }
         let fallback = before.without_backup_of(replay);
         match timeline_of(machine, None, compiler).await {
-            Ok(timeline) => moment.parties[at].timeline = timeline,
-            // The others must still fit the machine, which its newer backup can restore.
+            Ok(timeline) => cut.parties[at].timeline = timeline,
+            // The machine stays with its newer backup, which can restore it, and the others must fit that.
             Err(why) => {
                 machine.source = Source::Archive(fallback);
-                tell(Progress::Unusable(machine.name.clone(), why));
+                report(Progress::Unusable(machine.name.clone(), why));
             }
         }
         has_changed = true;
@@ -166,13 +175,13 @@ async fn party_of(
     file: Option<&Backup>,
     compiler: &Compiler,
     complete_us: u64,
-    tell: &dyn Fn(Progress),
+    report: &dyn Fn(Progress),
 ) -> Party {
     let name = machine.name.clone();
     match timeline_of(machine, file, compiler).await {
         Ok(timeline) => Party { name, origins: vec![id_of(machine)], timeline, complete_us, is_missing: false },
         Err(why) => {
-            tell(Progress::Unreadable(name, why));
+            report(Progress::Unreadable(name, why));
             Party::default()
         }
     }
@@ -192,7 +201,7 @@ async fn timeline_of(machine: &Planned, file: Option<&Backup>, compiler: &Compil
             return of_backup(file.content_of(Some(saved))).await;
         }
         (Source::File(saved), Some(file)) => {
-            replay::of_file((file, saved), u64::MAX, (compiler.clone(), folder.path()), true).await.map_err(failed)?
+            replay::of_file(file, saved, u64::MAX, compiler.clone(), folder.path(), true).await.map_err(failed)?
         }
         (Source::File(_), None) => return Err(Error::refused("the backup is not open")),
         (Source::Archive(replay), _) => {
@@ -231,20 +240,16 @@ pub async fn of_backup(backup: Content) -> Result<Timeline, Error> {
 }
 
 /// Adds the machines that have exchanged calls with the parties, but came too late for the backups.
-fn add_missing(moment: &mut Moment, plan: &Plan) {
-    let (Some(any), horizon) = (plan.machines.first().map(id_of), &plan.horizon) else { return };
-    for origin in moment.peers() {
+fn add_missing(cut: &mut Moment, plan: &Plan) {
+    let Some(any_origin) = plan.machines.first().map(id_of) else { return };
+    let horizon = &plan.horizon;
+    for origin in cut.peers() {
         let group = origin & u64::from(u32::MAX);
-        if origin == origin_beside(any, group) && (group > horizon.last_group || horizon.unsaved.contains(&group)) {
+        let is_of_same_cluster = origin == origin_beside(any_origin, group);
+        if is_of_same_cluster && (group > horizon.last_group || horizon.unsaved.contains(&group)) {
             let name = format!("a machine without a backup (group {group})");
             let complete_us = horizon.time_us;
-            moment.parties.push(Party {
-                name,
-                origins: vec![origin],
-                complete_us,
-                is_missing: true,
-                ..Party::default()
-            });
+            cut.parties.push(Party { name, origins: vec![origin], complete_us, is_missing: true, ..Party::default() });
         }
     }
 }

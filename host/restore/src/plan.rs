@@ -1,5 +1,5 @@
-//! What a restore of a whole cluster begins with: its machines and its records, from a file or from scheduled backups. All that
-//! can be checked without a cluster is checked here.
+//! What a restore of a whole cluster begins with: its machines and its records, from a file or from scheduled backups.
+//! All that can be checked without a cluster is checked here.
 
 use std::path::{Path, PathBuf};
 
@@ -72,7 +72,7 @@ pub struct Planned {
 }
 
 impl Planned {
-    fn new(name: String, (group, origin): (u64, String), replicas: u32, index: u64, source: Source) -> Self {
+    fn new(name: String, group: u64, origin: String, replicas: u32, index: u64, source: Source) -> Self {
         let replicas = replicas_for(&name, replicas);
         let timeline = Timeline::default();
         let former_names = Vec::new();
@@ -97,7 +97,7 @@ pub struct Horizon {
 pub struct Plan {
     /// Where the backups are.
     pub place: PathBuf,
-    /// What chooses the same again.
+    /// The choice with which a later command selects the same backups again.
     pub again: Choice,
     /// Whether it continues a restore that replaces machines from scheduled backups.
     pub is_continued: bool,
@@ -125,12 +125,13 @@ pub enum Found {
     Cluster(Box<Plan>),
 }
 
-/// The number of replicas with which a machine is restored that had this many; 0 if that is unknown.
+/// The number of replicas that a restored machine gets, if it had `replicas` before. Pass 0 if that is unknown.
 pub fn replicas_for(name: &str, replicas: u32) -> u32 {
     if name == MAIN_NAME || replicas == 0 { REPLICAS } else { replicas }
 }
 
-/// The origin of a machine in a cluster's backup; empty if that is unknown. For older backups it follows from their records.
+/// The origin of a machine in a cluster's backup; empty if that is unknown. For older backups it follows from their
+/// records.
 pub fn origin_in(saved: &SavedMachine, records: Option<&ClusterRecords>) -> String {
     match records.and_then(|records| records.cluster_id.get(..8)) {
         Some(cluster) if saved.origin.is_empty() => format!("{cluster}.{}", saved.group),
@@ -170,8 +171,9 @@ impl Plan {
         let place = backup.file.clone();
         let records = backup.records().await?;
         let planned = |saved: &SavedMachine| {
-            let origin = (saved.group, origin_in(saved, records.as_ref()));
-            Planned::new(saved.name.clone(), origin, saved.replicas, saved.index, Source::File(saved.clone()))
+            let origin = origin_in(saved, records.as_ref());
+            let source = Source::File(saved.clone());
+            Planned::new(saved.name.clone(), saved.group, origin, saved.replicas, saved.index, source)
         };
         let groups =
             info.machines.iter().map(|saved| saved.group).chain(records.as_ref().map(|records| records.last_group));
@@ -182,45 +184,48 @@ impl Plan {
         let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
         let machines = chosen.into_iter().map(planned).collect();
         let others = others.into_iter().map(|saved| saved.name.clone()).collect();
-        let (again, is_continued, lost, disagreements) = Default::default();
         let plan = Self {
             place,
-            again,
-            is_continued,
+            again: Choice::default(),
+            is_continued: false,
             file: Some(backup),
             machines,
-            lost,
+            lost: Vec::new(),
             others,
             records,
             horizon,
-            disagreements,
+            disagreements: Vec::new(),
         };
         Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
     }
 
+    /// Plans the machines that existed at the chosen point, and whose names begin with `prefix`, from a cluster's
+    /// scheduled backups.
     async fn of_folder(folder: &Folder, choice: &Choice, prefix: &str, warn: Warn) -> Result<Self, Error> {
-        let written = folder.of_cluster(choice.origin.as_deref()).await?;
+        let backups = folder.of_cluster(choice.origin.as_deref()).await?;
         let point = choice.at.unwrap_or(Point::Latest);
         let time_us = if let Point::Time(time_us) = point { Some(time_us) } else { None };
-        if !written.knows_names(time_us) {
+        if !backups.knows_names(time_us) {
             warn(
                 "no records say which machines existed then, so those that had been dropped come back too: check \
                  `telegraft machine list`",
             );
         }
-        let mut all = written.machines(time_us);
+        let mut existing = backups.machines(time_us);
         if let Some((_, last_group)) =
-            choice.continued.as_ref().filter(|(origin, _)| origin.starts_with(written.cluster))
+            choice.continued.as_ref().filter(|(origin, _)| origin.starts_with(backups.cluster))
         {
-            // The cluster has written here what the restore has done so far.
-            all = all.into_iter().filter_map(|tenure| written.holder_through(tenure, *last_group)).collect();
+            // The restore is continued in the cluster that writes these backups, so they include the machines that the
+            // restore has made so far. Each name is traced back to the machine that had it before.
+            existing = existing.into_iter().filter_map(|tenure| backups.holder_through(tenure, *last_group)).collect();
         }
-        let (tenures, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|tenure| tenure.name.starts_with(prefix));
+        let (tenures, others): (Vec<_>, Vec<_>) =
+            existing.into_iter().partition(|tenure| tenure.name.starts_with(prefix));
         let others = others.into_iter().map(|tenure| tenure.name).collect();
         let listed =
-            stream::iter(tenures).map(async |tenure| written.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));
+            stream::iter(tenures).map(async |tenure| backups.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));
         let listed: Vec<_> = listed.buffered(LISTED_AT_ONCE).try_collect().await.map_err(|why| unusable(&why))?;
-        let newest_us = written.newest_us(listed.iter().flat_map(|(_, pasts)| pasts).map(|(_, past)| past));
+        let newest_us = backups.newest_us(listed.iter().flat_map(|(_, pasts)| pasts).map(|(_, past)| past));
         if time_us.is_some_and(|time_us| time_us > newest_us) {
             return Err(Error::refused(format!(
                 "the backups end at {}, and may lack writes before {point}. If the cluster runs, wait for `backups.log_interval`, \
@@ -246,12 +251,12 @@ impl Plan {
         let groups = unsaved.iter().map(|(tenure, _)| tenure.group).collect();
         let complete_us = end_us.saturating_sub(ARCHIVE_LAG_US);
         let horizon =
-            Horizon { time_us: end_us, complete_us, last_group: written.last_group(time_us), unsaved: groups };
+            Horizon { time_us: end_us, complete_us, last_group: backups.last_group(time_us), unsaved: groups };
         let no_backup = || Error::refused("it has no backup: it may have been created just before the backups ended");
         lost.extend(unsaved.into_iter().map(|(tenure, _)| (tenure.name, no_backup())));
-        let records = written.records_at(point, warn).await.map_err(|why| unusable(&why))?;
-        // The new cluster may write to this place too.
-        let origin = Some(written.cluster.to_owned());
+        let records = backups.records_at(point, warn).await.map_err(|why| unusable(&why))?;
+        // The choice for a repetition names the cluster, because the new cluster may write to this place too.
+        let origin = Some(backups.cluster.to_owned());
         let again = Choice { at: time_us.map(Point::Time), origin, partial: choice.partial, continued: None };
         let place = folder.name.clone();
         let disagreements = Vec::new();
@@ -283,20 +288,23 @@ impl Plan {
     }
 }
 
-/// Finds the way to a point in the files of a machine, which `pasts` has for each of its names.
+/// Plans the restore of one machine to `point`. `pasts` has its files under each name that it has had, those that lead
+/// furthest first.
 async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Result<Planned, Error> {
     let index = pasts.iter().map(|(_, past)| past.newest_index()).max().unwrap_or(0);
     let mut found = Err(Error::refused("it has no backup"));
     for (name, past) in pasts {
-        // Most machines have had no write since some time before the point.
+        // Files that end before the point are not incomplete for that reason: most machines have had no write since
+        // some time before it.
         let point = if past.ends_before(point).await { Point::Latest } else { point };
         found = Replay::of(past, point).await;
-        // The files of the remaining names end earlier, and would hide a gap in these.
+        // After the files under the machine's name at the point, no others are tried. They end earlier, and would hide
+        // a gap in these.
         if found.is_ok() || name == tenure.name {
             break;
         }
     }
     let Tenure { name, group, replicas, .. } = tenure;
     let replay = found?;
-    Ok(Planned::new(name, (group, replay.origin().to_owned()), replicas, index, Source::Archive(replay)))
+    Ok(Planned::new(name, group, replay.origin().to_owned(), replicas, index, Source::Archive(replay)))
 }

@@ -151,12 +151,15 @@ impl Past {
         backups.chain(self.segments.iter().map(|segment| segment.last)).max().unwrap_or(0)
     }
 
-    /// The newest backup before a point, and an index to which segments lead from there, at or soon after the point.
+    /// Finds how to reach a point. Returns the newest backup before the point, and the index up to which segments must
+    /// be read. For a time, that is the end of the segment in which the time passes, and the replay finds the exact
+    /// entry.
     ///
     /// # Errors
     ///
     /// If the files do not lead to the point.
     pub async fn way_to(&self, point: Point) -> anyhow::Result<(Kept, Index)> {
+        // The bounds of the point. The one that it does not give is the largest value.
         let (index, time_us) = match point {
             Point::Index(index) => (index, u64::MAX),
             Point::Latest => (self.newest_index(), u64::MAX),
@@ -223,12 +226,13 @@ impl Past {
         ranges.chain(errors.iter().map(|why| format!("\n  origin {origin}: {why}"))).collect()
     }
 
-    /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its state.
+    /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its
+    /// state.
     pub fn unusable(&self, kept: &Kept, bad: BadBackup) -> anyhow::Error {
         let replaces = |other: &Kept| other.index < kept.index && end_of(&self.segments, other.index) >= kept.index;
-        let is_spare = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo | BadBackup::Malformed(..))
+        let is_replaceable = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo | BadBackup::Malformed(..))
             && self.backups.iter().any(replaces);
-        let advice = if is_spare { " (move it aside to replay from an older one)" } else { "" };
+        let advice = if is_replaceable { " (move it aside to replay from an older one)" } else { "" };
         anyhow::Error::new(bad).context(format!("the backup {} cannot be used{advice}", kept.name()))
     }
 }

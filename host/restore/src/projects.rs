@@ -36,13 +36,14 @@ pub fn mismatches<'a>(deployment: &'a Deployment, active: &'a Active) -> Vec<Mis
     all.filter(|one| one.active != one.wanted).collect()
 }
 
-/// Whether a saved project may be newer than the time for which it was chosen. Hosts without revisions keep only their two newest
-/// files of records, however many deployments there were.
+/// Whether a saved project may be newer than the time for which it was chosen. Hosts without revisions keep only their
+/// two newest files of records, however many deployments there were.
 pub fn may_be_newer(project: &Project) -> bool {
     project.revision == 0 && project.previous.is_some()
 }
 
-/// The project before its last deployment, if only that has the modules which were restored. Also says what stays closed.
+/// The project as it was before its last deployment, if the restored modules belong to that deployment and not to the
+/// last one. Otherwise `None`. The second value is the note of [`narrowed_project`] on what stays closed.
 pub fn one_earlier(project: &Project, active: &Active) -> Option<(Project, Option<String>)> {
     let (current, previous) = project.current.as_ref().zip(project.previous.as_ref())?;
     let earlier = Project { current: Some(previous.clone()), previous: None, ..project.clone() };

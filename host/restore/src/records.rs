@@ -1,4 +1,5 @@
-//! Fits a cluster's records to the machines of a plan, and decides which are restored before these, and which after them.
+//! Fits a cluster's records to the machines of a plan, and decides which are restored before these, and which after
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ pub fn steps(plan: &Plan) -> Option<[ClusterRecords; 2]> {
     Some(in_two_steps(saved))
 }
 
-/// Splits records into those that machines need from their start, and those that need the machines. Templates are among the
-/// latter: a client's write would create an empty machine in the place of one that is still to be restored.
+/// Splits records into those that machines need from their start, and those that need the machines. Templates are among
+/// the latter: a client's write would create an empty machine in the place of one that is still to be restored.
 fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
     let last = ClusterRecords {
@@ -35,8 +36,10 @@ fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     [saved, last]
 }
 
-/// Gives the positions of webhooks the names and the newest indexes that their machines have in the backup, by group. Events
-/// after that index will be other ones than the endpoint has had. Leaves out the webhooks of other machines.
+/// Fits the positions of webhooks to the restored `machines`, which gives the name and the newest index of each by its
+/// group. A position beyond that index moves back to it, because the events after it will be other ones than the
+/// endpoint has had. Positions in other machines are removed, and so is a webhook that has none left, unless it is for
+/// a prefix.
 fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, u64)>) {
     saved.webhooks.retain_mut(|webhook| {
         webhook.positions.retain_mut(|at| {

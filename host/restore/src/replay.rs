@@ -57,16 +57,16 @@ impl Replay {
     pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Error> {
         let mut all = Past::all_in(folder).await.map_err(|why| Error::usage(format!("{why:#}")))?;
         // Each origin has indexes of its own, and the newest one may be the empty machine of a new cluster.
-        let meant: Vec<_> =
+        let matching: Vec<_> =
             (0..all.len()).filter(|one| origin.is_none_or(|given| names(given, &all[*one].origin))).collect();
-        let [found] = meant[..] else {
+        let [only] = matching[..] else {
             let mut message = format!("choose among the machines with backups in {}, by --origin:", folder.display());
             for past in &all {
                 message += &past.describe().await;
             }
             return Err(Error::usage(message));
         };
-        Self::of(all.swap_remove(found), point).await
+        Self::of(all.swap_remove(only), point).await
     }
 
     /// Finds the files that lead to a point, among those of one origin.
@@ -96,14 +96,16 @@ impl Replay {
         &self.past.origin
     }
 
-    /// Has the replay [follow the calls](RollForward::follow_calls) between machines.
+    /// A copy of this replay that also [follows the calls](RollForward::follow_calls) between machines.
     pub fn following(&self) -> Self {
         Self { followed: Some(origin_id(self.origin())), ..self.clone() }
     }
 
-    /// Lets it end at an earlier entry, and begin with the newest backup up to that: hosts remove the oldest first.
+    /// Lets the replay end at the earlier entry `index`, and begin with the newest backup up to there. The newest is
+    /// the safest, because hosts remove the oldest backups first.
     pub fn end_at(&mut self, index: Index) {
-        (self.point, self.through) = (Point::Index(index), index);
+        self.point = Point::Index(index);
+        self.through = index;
         if let Some(newer) =
             self.past.backups.iter().rfind(|kept| (self.backup.index + 1..=index).contains(&kept.index))
         {
@@ -111,16 +113,19 @@ impl Replay {
         }
     }
 
-    /// Lets it begin up to `steps` backups before its own, if the archive leads from there. Returns whether it does.
+    /// Lets the replay begin up to `steps` backups earlier, among those from which the archived log leads to its end.
+    /// Returns false if there is no such backup.
     pub fn begin_earlier(&mut self, steps: usize) -> bool {
         let leads_here =
             |kept: &&Kept| kept.index < self.backup.index && end_of(&self.past.segments, kept.index) >= self.through;
-        let found = self.past.backups.iter().rev().filter(leads_here).take(steps).last();
-        found.cloned().map(|earlier| self.backup = earlier).is_some()
+        let Some(earlier) = self.past.backups.iter().rev().filter(leads_here).take(steps).last() else { return false };
+        self.backup = earlier.clone();
+        true
     }
 
-    /// Lets it begin with the backup before its own, and end where the archive ends after that one. Returns whether it does: not if
-    /// that would leave out more than a while.
+    /// For a backup that is newer than the end of the archived log before it: lets the replay begin with the previous
+    /// backup, and end where that log ends. Returns false, and changes nothing, if there is no such gap, or if this
+    /// would leave out more than [`ARCHIVE_LAG_US`] of time.
     pub fn end_before_backup(&mut self) -> bool {
         let Some(earlier) = self.past.backups.iter().rev().find(|kept| kept.index < self.backup.index).cloned() else {
             return false;
@@ -170,7 +175,8 @@ impl Replay {
         Ok((index > self.backup.index).then_some(false))
     }
 
-    /// The backup, if it is at the index `newest`, so that there is nothing to replay or to skip.
+    /// The backup with which the replay begins, if it is already at the index `newest`, so that it can be restored as
+    /// it is. Otherwise `None`.
     ///
     /// # Errors
     ///
@@ -182,8 +188,8 @@ impl Replay {
         self.beginning().await.map(Some).map_err(|why| Error::refused(chain(&*why)))
     }
 
-    /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms, of entries
-    /// that another engine applied.
+    /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms,
+    /// of entries that another engine applied.
     ///
     /// # Errors
     ///
@@ -192,22 +198,24 @@ impl Replay {
         mut self,
         compiler: Compiler,
         folder: &Path,
-        tell: impl Fn(Progress) + Clone + Send + 'static,
+        report: impl Fn(Progress) + Clone + Send + 'static,
     ) -> Result<RollForward, Error> {
-        let state = Box::pin(self.apply_all(compiler, folder, tell)).await;
+        let state = Box::pin(self.apply_all(compiler, folder, report)).await;
         match state {
             Ok(state) => Ok(state),
             Err(why) => Err(refused(&self.past, self.point, &why).await),
         }
     }
 
+    /// Does the work of [`Self::run`]: unpacks the backup, applies the segments, and has results of another engine
+    /// confirmed.
     async fn apply_all(
         &mut self,
         compiler: Compiler,
         folder: &Path,
-        tell: impl Fn(Progress) + Clone + Send + 'static,
+        report: impl Fn(Progress) + Clone + Send + 'static,
     ) -> anyhow::Result<RollForward> {
-        tell(Progress::Stage("reading the backup"));
+        report(Progress::Stage("reading the backup"));
         let to = folder.to_owned();
         let unpacked = folder.to_owned();
         let from = self.backup.index;
@@ -219,8 +227,10 @@ impl Replay {
             let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
             return Err(self.past.unusable(&self.backup, bad));
         }
-        self.followed.map_or(Ok(()), |origin| state.follow_calls(origin))?;
-        tell(Progress::Stage("replaying"));
+        if let Some(origin) = self.followed {
+            state.follow_calls(origin)?;
+        }
+        report(Progress::Stage("replaying"));
         while state.index() < self.through {
             let segment = self.segment_with(state.index() + 1).await?;
             if let Point::Time(time_us) = self.point
@@ -229,18 +239,21 @@ impl Replay {
                 self.through = later - 1;
             }
             let through = self.through;
-            let tell = tell.clone();
-            let apply = move || state.apply(&segment, through, &|index| tell(Progress::Applied(index - from)));
+            let report = report.clone();
+            let apply = move || state.apply(&segment, through, &|index| report(Progress::Applied(index - from)));
             state = spawn_blocking(apply).await?.map_err(|stopped| stopped.why)?;
         }
-        let unconfirmed = state.unconfirmed().cloned().filter(|_| self.followed.is_none());
-        let Some(Unconfirmed { engine, last }) = unconfirmed else { return Ok(state) };
-        tell(Progress::Stage("comparing with the recorded results"));
+        // A replay that follows the calls is only made for its timeline, so its results need no confirmation.
+        if self.followed.is_some() {
+            return Ok(state);
+        }
+        let Some(Unconfirmed { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
+        report(Progress::Stage("comparing with the recorded results"));
         let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
         let to = ahead.path().to_owned();
         let (copy, state) = spawn_blocking(move || (state.copy_to(&to), state)).await?;
         if !self.is_confirmed_later(copy?, last).await? {
-            tell(Progress::Warning(format!(
+            report(Progress::Warning(format!(
                 "the engine [{}] applied the entries up to {last}, and this program has [{}]. The archive has no \
                  digest that confirms the replay after index {}, so the results may differ from those that clients got. \
                  Check the restored data, or restore with the program that has that engine.",
@@ -252,8 +265,8 @@ impl Replay {
         Ok(state)
     }
 
-    /// Replays beyond the point, on a copy, until a checkpoint or the next backup confirms the entries up to `last`. Returns false if
-    /// the usable files end before, and an error if the results differ.
+    /// Replays beyond the point, on a copy, until a checkpoint or the next backup confirms the entries up to `last`.
+    /// Returns false if the usable files end before, and an error if the results differ.
     async fn is_confirmed_later(&mut self, mut copy: RollForward, last: Index) -> anyhow::Result<bool> {
         let next = self.past.backups.iter().find(|kept| kept.index >= copy.index()).cloned();
         let through = next.as_ref().map_or(Index::MAX, |kept| kept.index);
@@ -275,7 +288,8 @@ impl Replay {
         Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
     }
 
-    /// Reads a segment that has this entry. Forgets those that cannot be used: another host may have written the entry too.
+    /// Reads a segment that has this entry. Forgets those that cannot be used: another host may have written the entry
+    /// too.
     async fn segment_with(&mut self, index: Index) -> anyhow::Result<Segment> {
         let mut found = Err(anyhow!("no usable segment has entry {index}"));
         while found.is_err()
@@ -289,6 +303,7 @@ impl Replay {
         found
     }
 
+    /// Reads a segment, checks it against its name, and adds the modules that it only names.
     async fn read(&self, archived: Archived) -> anyhow::Result<Segment> {
         let origin = self.past.origin.clone();
         let content = archive_in(&self.past.location, &origin).read(&archived.name()).await?;
@@ -304,21 +319,24 @@ impl Replay {
     }
 }
 
+/// The error of a point that cannot be restored. It lists the ranges that can be.
 async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Error {
     let ranges = past.describe().await;
     Error::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
 }
 
-/// Computes the state of a machine in a cluster's backup after the entry `through`, or at the end of its log there. `folder` must be
-/// empty. With `follows`, the replay [follows the calls](RollForward::follow_calls).
+/// Computes the state of a machine in a cluster's backup after the entry `through`, or at the end of its log there.
+/// `folder` must be empty. With `follows`, the replay [follows the calls](RollForward::follow_calls).
 ///
 /// # Errors
 ///
 /// If the file cannot be used, or an entry cannot be applied.
 pub async fn of_file(
-    (file, saved): (&Backup, &SavedMachine),
+    file: &Backup,
+    saved: &SavedMachine,
     through: Index,
-    (compiler, folder): (Compiler, &Path),
+    compiler: Compiler,
+    folder: &Path,
     follows: bool,
 ) -> anyhow::Result<RollForward> {
     let to = folder.to_owned();

@@ -1,9 +1,9 @@
-//! Later states than that of a backup: a machine is opened on the backup, applies segments of the log, and is backed up again.
-//! This needs no cluster.
+//! Rolls a backup forward: a machine is opened on the backup, applies segments of the log, and is backed up again. This
+//! needs no cluster.
 //!
-//! A host never applies the entries of another engine. This copy does, because the program with that engine may be gone: it
-//! takes the name of whichever engine the next entry needs. The effect digests that the hosts have recorded, in their reports
-//! of checkpoints and in later backups, show whether it gets the same results.
+//! A host never applies the entries of another engine. This copy does, because the program with that engine may be
+//! gone: it takes the name of whichever engine the next entry needs. The effect digests that the hosts have recorded,
+//! in their reports of checkpoints and in later backups, show whether it gets the same results.
 
 use std::{
     fs,
@@ -97,6 +97,7 @@ impl RollForward {
         Self::open_as(engine_name().to_owned(), folder.to_owned(), progress)
     }
 
+    /// Opens the machine in `folder` under the name of this `engine`.
     fn open_as(engine: String, folder: PathBuf, progress: Progress) -> Result<Self, MachineFault> {
         let modules = Arc::new(Unpacked(progress.unpacked.clone()));
         let options = MachineOptions { engine, modules: Some(modules), ..MachineOptions::default() };
@@ -104,7 +105,8 @@ impl RollForward {
         Ok(Self { machine, folder, progress, timeline: None })
     }
 
-    /// Notes from now on what each entry does to the calls between machines. `origin` is the machine's [id](telegraft_machine::origin_id).
+    /// Notes from now on what each entry does to the calls between machines. `origin` is the machine's
+    /// [id](telegraft_machine::origin_id).
     ///
     /// # Errors
     ///
@@ -141,13 +143,15 @@ impl RollForward {
         self.machine.reader.time_us()
     }
 
-    /// The newest index at which the effects are known to be those of the hosts: that of the backup, or of a checkpoint.
+    /// The newest index at which the effects are known to be those of the hosts: that of the backup, or of a
+    /// checkpoint.
     #[must_use]
     pub fn confirmed(&self) -> Index {
         self.progress.confirmed
     }
 
-    /// The applied entries of other engines after [`confirmed`](Self::confirmed); `None` if there are none with effects.
+    /// The applied entries of other engines after [`confirmed`](Self::confirmed); `None` if there are none with
+    /// effects.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<&Unconfirmed> {
         self.progress.unconfirmed.as_ref()
@@ -157,12 +161,15 @@ impl RollForward {
     ///
     /// # Errors
     ///
-    /// If the segment leaves a gap or continues another log, a checkpoint has other effects, or the machine halts or fails.
-    pub fn apply(mut self, segment: &Segment, through: Index, on: &dyn Fn(Index)) -> Result<Self, Stopped> {
+    /// If the segment leaves a gap or continues another log, a checkpoint has other effects, or the machine halts or
+    /// fails.
+    pub fn apply(mut self, segment: &Segment, through: Index, on_progress: &dyn Fn(Index)) -> Result<Self, Stopped> {
         self.prepare_for(segment).map_err(|why| self.progress.failed(why))?;
         let entries: Vec<Entry> = segment.entries().take_while(|entry| entry.index <= through).collect();
         for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
             while !self.apply_some(segment, entries).map_err(|why| self.progress.failed(why))? {
+                // The machine has halted. If it only needs another engine, it is opened again under that engine's name,
+                // and skips the entries that it has applied.
                 let engine = self.needed_engine().ok_or_else(|| self.halted())?;
                 let Self { machine, folder, progress, timeline } = self;
                 drop(machine);
@@ -171,7 +178,7 @@ impl RollForward {
                     ..Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?
                 };
             }
-            on(self.index());
+            on_progress(self.index());
         }
         self.progress.newest = segment.digest_at(self.index());
         Ok(self)
@@ -196,14 +203,14 @@ impl RollForward {
     /// Applies entries of the segment until the machine halts. Returns whether it has applied all, and still runs.
     fn apply_some(&mut self, segment: &Segment, entries: &[Entry]) -> Result<bool, MachineFault> {
         let first = self.index() + 1;
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         if self.timeline.is_some() {
-            self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
+            self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(sender.send(changes)))));
         }
         let outcomes = self.machine.writer.apply(entries)?;
         if let Some(timeline) = &mut self.timeline {
             let applied = entries.iter().zip(&outcomes).filter(|(entry, _)| entry.index >= first);
-            timeline.observe(applied, told.try_iter().flatten());
+            timeline.observe(applied, receiver.try_iter().flatten());
         }
         self.machine.writer.take_proposals();
         if self.machine.engine() != engine_name()
@@ -226,8 +233,9 @@ impl RollForward {
         (engine != self.machine.engine()).then_some(engine)
     }
 
+    /// The error for a machine that has halted for another reason than its engine.
     fn halted(&self) -> Stopped {
-        // The machine's own reason tells the operator to remove the data of hosts.
+        // The machine's own reason is not used here, because it tells the operator to remove the data of hosts.
         if self.machine.is_halted_by_checkpoint() {
             let index = self.index();
             return self.progress.differs(&format!(
@@ -239,14 +247,17 @@ impl RollForward {
         self.progress.failed(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
     }
 
-    /// Compares the effects so far with those that a later backup has recorded. Returns whether that confirms them, which only
-    /// a backup of this index can.
+    /// Compares the effects so far with those that a later backup has recorded. Returns whether that confirms them,
+    /// which only a backup of this index can.
     ///
     /// # Errors
     ///
     /// If they differ.
     pub fn compare_with(&self, backup: &BackupInfo) -> Result<bool, Stopped> {
-        let Some(recorded) = backup.state.as_ref().filter(|_| backup.index == self.index()) else { return Ok(false) };
+        let Some(recorded) = &backup.state else { return Ok(false) };
+        if backup.index != self.index() {
+            return Ok(false);
+        }
         if recorded.effect_digest == self.machine.effect_digest().to_string() {
             return Ok(true);
         }
@@ -265,7 +276,7 @@ impl RollForward {
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
         let BackupInfo { cluster, machine, origin, held, .. } = &self.progress.backup;
         let label = Label { cluster, machine, origin, possibly_old: false, held: *held };
-        back_up_marked(&self.machine.reader, (&copy, 0), label, to, &|| false)
+        back_up_marked(&self.machine.reader, &copy, 0, label, to, &|| false)
     }
 }
 
@@ -274,10 +285,11 @@ impl Progress {
         Stopped { why, differs: false, confirmed: self.confirmed }
     }
 
-    fn differs(&self, found: &str) -> Stopped {
+    /// The error for a recorded digest that contradicts the replay, with advice on what can still be restored.
+    fn differs(&self, finding: &str) -> Stopped {
         let confirmed = self.confirmed;
         let mut why = format!(
-            "{found}. Change nothing on the hosts. The replay is confirmed up to index {confirmed}: restore that or an earlier \
+            "{finding}. Change nothing on the hosts. The replay is confirmed up to index {confirmed}: restore that or an earlier \
              point, or one from the next backup on"
         );
         if let Some(Unconfirmed { engine, .. }) = &self.unconfirmed {

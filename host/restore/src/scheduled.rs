@@ -1,5 +1,5 @@
-//! The scheduled backups of a whole cluster, in a folder or a bucket. Owns which machines existed at a point, under which names,
-//! and which records belong to it.
+//! The scheduled backups of a whole cluster, in a folder or a bucket. Owns which machines existed at a point, under
+//! which names, and which records belong to it.
 
 use std::{
     cmp::Reverse,
@@ -32,7 +32,8 @@ pub const INTERIM_SUFFIX: &str = ".restored";
 /// Number of folders that are listed at a time.
 pub const LISTED_AT_ONCE: usize = 16;
 
-/// The backups of each machine of one cluster, by its group and by the names that it has had. Each list is sorted by index.
+/// The backups of each machine of one cluster, by its group and by the names that it has had. Each list is sorted by
+/// index.
 type Backups = BTreeMap<u64, BTreeMap<String, Vec<Kept>>>;
 
 /// What hosts have written to one place.
@@ -71,10 +72,12 @@ impl Folder {
         let recorded = if has_records { records_in(&location).list().await? } else { Vec::new() };
         let files = recorded.iter().filter_map(|file| Recorded::named(&file.name));
         let mut clusters: BTreeMap<_, _> = files.map(|file| (file.cluster, Backups::new())).collect();
-        // In the folder of one machine, these are its archives, which may be large.
-        let is_of_machine = location.list().await?.iter().any(|file| Kept::named(&file.name).is_some()) && !has_records;
+        // If the place is the folder of one machine, its inner folders are archives of logs, which may be large, and
+        // are not listed.
+        let is_machine_folder =
+            location.list().await?.iter().any(|file| Kept::named(&file.name).is_some()) && !has_records;
         let machines =
-            inner.iter().map(|name| machine_of(name)).filter(|name| bad_name(name).is_none() && !is_of_machine);
+            inner.iter().map(|name| machine_of(name)).filter(|name| bad_name(name).is_none() && !is_machine_folder);
         let list = async |machine: String| machine_in(&location, &machine).list().await.map(|files| (machine, files));
         let mut listed = stream::iter(machines).map(list).buffer_unordered(LISTED_AT_ONCE).boxed_local();
         while let Some((machine, files)) = listed.try_next().await? {
@@ -141,26 +144,37 @@ impl Written<'_> {
         self.records.as_ref().is_some_and(|records| time_us.is_none_or(|time_us| time_us >= records.known_since_us))
     }
 
-    /// The machines that existed at a time, sorted by name; without a time, at the end. Where the records do not tell, the
-    /// backups do, which know of no drop.
+    /// The records, if they [tell](Self::knows_names) which machines existed at this time.
+    fn records_covering(&self, time_us: Option<u64>) -> Option<&ClusterRecords> {
+        if self.knows_names(time_us) { self.records.as_ref() } else { None }
+    }
+
+    /// The machines that existed at a time, sorted by name; without a time, at the end. Machines that the records do
+    /// not cover are guessed from their backups, which do not show that a machine was dropped.
     pub fn machines(&self, time_us: Option<u64>) -> Vec<Tenure> {
-        let records = self.records.as_ref().filter(|_| self.knows_names(time_us));
+        let records = self.records_covering(time_us);
         let known = records.into_iter().flat_map(|records| tenures::at(records, time_us));
         let mut machines: BTreeMap<_, _> = known.map(|tenure| (tenure.name.clone(), tenure.clone())).collect();
-        // A name belongs to the machine with the newest backup before the time, or else with the first one after it.
+        // Ranks a backup as evidence for a name: the newest one up to the time is best, and then the first one after
+        // it. The first value says whether it was taken up to the time.
         let rank = |kept: &Kept| match (micros(kept.taken), time_us) {
             (taken_us, Some(time_us)) if taken_us > time_us => (false, u64::MAX - taken_us, 0),
             (taken_us, _) => (true, taken_us, kept.index),
         };
         let mut guessed = Vec::new();
-        for (group, names) in
-            self.backups.iter().filter(|(group, _)| records.is_none_or(|all| **group > all.last_group))
-        {
+        for (group, names) in self.backups {
+            if records.is_some_and(|records| *group <= records.last_group) {
+                continue;
+            }
+            // Of the names that the machine has had, it gets the one with its best backup.
             let best = names.iter().filter_map(|(name, all)| Some((all.iter().map(rank).max()?, name))).max();
-            // The records have ended before this machine began.
-            let best = best.filter(|((has_begun, ..), _)| *has_begun || records.is_none());
-            guessed.extend(best.map(|((has_begun, at, _), name)| ((has_begun, at, *group), name)));
+            let Some(((has_begun, time_rank, _), name)) = best else { continue };
+            // A machine that is newer than the records counts only if a backup shows that it existed at the time.
+            if has_begun || records.is_none() {
+                guessed.push(((has_begun, time_rank, *group), name));
+            }
         }
+        // Where several machines have had one name, the one with the best backup is inserted last, and gets it.
         guessed.sort_unstable();
         for ((.., group), name) in guessed {
             let all = self.records.iter().flat_map(|records| &records.tenures);
@@ -170,8 +184,11 @@ impl Written<'_> {
         machines.into_values().collect()
     }
 
-    /// The tenure itself if its group is at most `last_group`. Otherwise that of the machine which had the name last among those, and
-    /// got no other one.
+    /// Traces a name back to the machines that existed before a restore, whose groups are at most `last_group`.
+    ///
+    /// Returns `tenure` itself if it is of such a machine. Otherwise returns the tenure of the last such machine that
+    /// had the name. `None` if there is none, if that machine has got another name since, or if the name is only an
+    /// interim one.
     pub fn holder_through(&self, tenure: Tenure, last_group: u64) -> Option<Tenure> {
         if tenure.group <= last_group {
             return Some(tenure);
@@ -184,7 +201,7 @@ impl Written<'_> {
 
     /// The newest group that is known to have existed at a time; without a time, at the end.
     pub fn last_group(&self, time_us: Option<u64>) -> u64 {
-        let of_records = self.records.as_ref().filter(|_| self.knows_names(time_us)).map(|records| match time_us {
+        let of_records = self.records_covering(time_us).map(|records| match time_us {
             Some(time_us) => {
                 records.tenures.iter().filter(|one| one.from_us <= time_us).map(|one| one.group).max().unwrap_or(0)
             }
@@ -193,7 +210,8 @@ impl Written<'_> {
         self.machines(time_us).iter().map(|tenure| tenure.group).chain(of_records).max().unwrap_or(0)
     }
 
-    /// The files of a machine under each name that it has had, those that lead furthest first. Each comes with that name.
+    /// The files of a machine under each name that it has had, those that lead furthest first. Each comes with that
+    /// name.
     ///
     /// # Errors
     ///
@@ -255,8 +273,10 @@ impl Written<'_> {
         Ok(Some(saved))
     }
 
-    /// The records at a time, from the version whose last file is `then`. Hosts without revisions begin no version for a deployment,
-    /// so an earlier file may have the projects of that time.
+    /// Reads the records as of `time_us`, from the version of the records whose last file is `then`.
+    ///
+    /// Hosts without revisions begin no new version for a deployment, so `then` may have projects that are newer than
+    /// the time. In that case the projects are taken from the version's file that is nearest to the time.
     async fn read_version(&self, then: &Recorded, time_us: u64, warn: Warn) -> anyhow::Result<ClusterRecords> {
         let is_unsure = |of: &ClusterRecords| of.rules.iter().filter_map(project_of).any(|one| may_be_newer(&one));
         let mut saved = self.folder.read(then).await?;

@@ -47,7 +47,8 @@ pub fn not_copied(error: &io::Error) -> Error {
     ))
 }
 
-/// Copies what is read. It keeps its own failure, which the reader of the archive would take for a damaged backup.
+/// Writes what is read to `copy`. It keeps its own failure, because the reader of the archive would take any error for
+/// a damaged backup.
 struct Copying<'a> {
     file: &'a Path,
     from: Unpacked,

@@ -1,4 +1,4 @@
-//! [`Timeline`]: a machine's [`Ledger`] at the end of a replay, and the way back to what it was at earlier entries.
+//! [`Timeline`]: a machine's [`Ledger`] at the end of a replay, with an undo log that leads back to earlier entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,14 +40,15 @@ pub struct Timeline {
     /// The changes after the entry `first`, the oldest first.
     changes: VecDeque<Change>,
     first: Index,
-    /// The pending calls of machines at the end of the replay: their streams by their numbers, and the same in the order of streams.
+    /// The stream of each call to a machine that is pending at the end of the replay, by the call's number.
     streams: BTreeMap<u64, u64>,
+    /// The same calls, each as its stream and its number, to find the oldest of a stream.
     pending: BTreeSet<(u64, u64)>,
-    /// The drops among them. Their results are no answers of a receiver.
+    /// The numbers of those calls that drop a machine. No receiver answers a drop.
     drops: BTreeSet<u64>,
-    /// The name that each of its streams calls, as far as it had pending calls.
+    /// For each stream that has had pending calls, the name of the machine that it calls.
     pub(crate) called: BTreeMap<u64, String>,
-    /// The name of the machine that sends a stream to it, where the entries have no origin.
+    /// For each received stream whose deliveries name no origin, the name of the machine that sends it.
     pub(crate) callers: BTreeMap<u64, String>,
 }
 
@@ -101,22 +102,24 @@ impl Timeline {
         &self.ledger
     }
 
-    /// Takes the next entries with their outcomes, and what the machine has told of them.
+    /// Follows the next `entries`, with their outcomes. `changes` are the changes of calls that the machine has
+    /// announced for them, in their order.
     pub(crate) fn observe<'e>(
         &mut self,
         entries: impl Iterator<Item = (&'e Entry, &'e Outcome)>,
-        told: impl Iterator<Item = (Index, CallChange)>,
+        changes: impl Iterator<Item = (Index, CallChange)>,
     ) {
-        let mut told = told.peekable();
+        let mut changes = changes.peekable();
         for (entry, outcome) in entries {
             let command = Command::decode(entry.data.clone()).unwrap_or_default();
-            (self.index, self.time_us) = (entry.index, self.time_us.max(command.time_us));
+            self.index = entry.index;
+            self.time_us = self.time_us.max(command.time_us);
             match &command.body {
                 Some(Body::Delivery(delivery)) => self.see_delivery(&command, delivery, outcome),
                 Some(Body::EndCalls(end)) => end.calls.iter().for_each(|ended| self.see_result(ended)),
                 _ => {}
             }
-            while let Some((_, change)) = told.next_if(|(index, _)| *index <= entry.index) {
+            while let Some((_, change)) = changes.next_if(|(index, _)| *index <= entry.index) {
                 self.see(&change);
             }
         }
@@ -130,16 +133,19 @@ impl Timeline {
             }
             CallChange::Ended(id) => self.remove(*id),
             CallChange::Routed(stream, route) => self.set(Fact::Route(*stream), route.receiver.saturating_add(1)),
-            // The calls that are pending again were so in the cluster too, whatever their receivers have settled.
+            // After a rollback, the calls that are pending again are not followed. They were pending again in the
+            // cluster too, whatever their receivers have settled, so they are no disagreement.
             CallChange::Replaced => self.streams.clone().into_keys().for_each(|id| self.remove(id)),
             CallChange::Hurried(..) | CallChange::Released => {}
         }
     }
 
+    /// Updates the received stream of a delivery that has had this `outcome`.
     fn see_delivery(&mut self, command: &Command, delivery: &Delivery, outcome: &Outcome) {
         let stream = delivery.stream;
         self.raise(Fact::Settled(stream), delivery.settled_below);
         let is_early = |cause: &Cause| matches!(cause, Cause::RouteClosed | Cause::OutOfTurn | Cause::Sealed);
+        // A repetition, or a delivery that was refused without being applied, does not move the stream.
         if delivery.id <= self.ledger.get(Fact::Received(stream))
             || outcome.as_ref().is_err_and(|rejection| is_early(&rejection.cause))
         {
@@ -154,15 +160,20 @@ impl Timeline {
         }
     }
 
+    /// Records which receiver has answered a call that an entry ends.
     fn see_result(&mut self, ended: &EndedCall) {
         let id = CallResult::decode(ended.result.clone()).map_or(0, |result| result.id);
-        let Some(&stream) = self.streams.get(&id).filter(|_| !ended.lacks_route && !self.drops.contains(&id)) else {
+        let Some(&stream) = self.streams.get(&id) else { return };
+        // No receiver has given these results.
+        if ended.lacks_route || self.drops.contains(&id) {
             return;
-        };
+        }
+        // Before feature level 11, a result does not name its receiver, so the stream's route stands for it.
         let by_route = origin_beside(self.origin, self.ledger.get(Fact::Route(stream)).saturating_sub(1));
         self.raise(Fact::Answered(stream, if ended.receiver == 0 { by_route } else { ended.receiver }), id);
     }
 
+    /// Adds a pending call, unless it is an HTTP call.
     fn add(&mut self, call: &OutgoingCall) {
         let Some(stream) = stream_of(call) else { return };
         self.called.entry(stream).or_insert_with(|| call.destination());
@@ -174,6 +185,7 @@ impl Timeline {
         }
     }
 
+    /// Removes a pending call, and updates the oldest pending call of its stream.
     fn remove(&mut self, id: u64) {
         let Some(stream) = self.streams.remove(&id) else { return };
         self.pending.remove(&(stream, id));
@@ -186,6 +198,7 @@ impl Timeline {
         self.set(fact, value.max(self.ledger.get(fact)));
     }
 
+    /// Sets a fact, and records how to undo that. When the undo log is full, its oldest change is dropped.
     fn set(&mut self, fact: Fact, value: u64) {
         let before = self.ledger.set(fact, value);
         if before != value {
@@ -196,19 +209,20 @@ impl Timeline {
         }
     }
 
-    /// Goes back to the newest state in which a fact is at most `allowed`, unless that is outside of the range, or would undo an entry
-    /// from before `since_us`. Returns whether it has.
+    /// Goes back to the newest state in which `fact` is at most `allowed`. Returns false, and changes nothing, if the
+    /// undo log does not reach that state, or if an entry from before `since_us` would be undone.
     pub(crate) fn go_back(&mut self, fact: Fact, allowed: u64, since_us: u64) -> bool {
-        let found = self.changes.iter().rev().find(|change| change.fact == fact && change.before <= allowed);
+        let culprit = self.changes.iter().rev().find(|change| change.fact == fact && change.before <= allowed);
         let Some(&Change { index, time_us, .. }) =
-            found.filter(|one| one.index > self.first && one.time_us >= since_us)
+            culprit.filter(|entry_change| entry_change.index > self.first && entry_change.time_us >= since_us)
         else {
             return false;
         };
         while let Some(change) = self.changes.pop_back_if(|change| change.index >= index) {
             self.ledger.set(change.fact, change.before);
         }
-        (self.index, self.time_us) = (index - 1, time_us);
+        self.index = index - 1;
+        self.time_us = time_us;
         true
     }
 }
