@@ -1,8 +1,8 @@
 //! Refusals: why a call is not carried out or not answered. Owns the list of causes, with the gRPC code and the reason
 //! that represent each of them on the wire.
 //!
-//! `status` converts refusals to gRPC statuses, and `member::calling` decodes those of other hosts. No other code reads a status,
-//! and no code reads a message: callers distinguish refusals by their [`Cause`].
+//! `status` converts refusals to gRPC statuses, and `member::calling` decodes those of other hosts. No other code reads
+//! a status, and no code reads a message: callers distinguish refusals by their [`Cause`].
 
 use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
@@ -37,10 +37,12 @@ pub const ROW_KEY: &str = "row";
 /// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
 pub const ORIGIN_KEY: &str = "origin";
 
-/// Key in the metadata of [`Cause::NoMember`] if the caller is certainly the duplicate of a member. Its value is that one's address.
+/// Key in the metadata of [`Cause::NoMember`] if the caller is certainly the duplicate of a member. Its value is the
+/// address of the original member.
 pub const ORIGINAL_KEY: &str = "original";
 
-/// Key in the metadata of [`Cause::NoMember`] if the calling host was removed from the cluster. Its value is that host's id.
+/// Key in the metadata of [`Cause::NoMember`] if the calling host was removed from the cluster. Its value is that
+/// host's id.
 pub const REMOVED_KEY: &str = "removed";
 
 /// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
@@ -115,7 +117,8 @@ pub enum Cause {
     QuotaUsed,
     /// The leader's clock differs too much from the other hosts' clocks.
     ClockOff,
-    /// The host is stopping.
+    /// The host, or the replica or service on it that the call needs, is not running: it is still starting, or it is
+    /// stopping. The caller can try again, or ask another host. Clients see the reason `STOPPING` in both cases.
     Stopping,
     /// A fault stops the host.
     Fault,
@@ -167,7 +170,9 @@ pub enum Cause {
     NoMember,
     /// Most other hosts refuse this one, so it answers no reads.
     ShutOut,
-    /// The members cannot be changed as requested now.
+    /// The call is well-formed, but the present state of the cluster does not allow it. For example, the feature level
+    /// is too low, a key for secrets is missing, a name is taken, or the members cannot be changed now. Only the
+    /// message says which condition has failed. Clients see the reason `NOT_CHANGED`.
     NotChanged,
     /// This host belongs to no cluster yet.
     NoCluster,
@@ -183,7 +188,8 @@ pub enum Cause {
     OtherOrigin,
     /// A subscriber has let its events wait for too long.
     SubscriberTooSlow,
-    /// A call or a subscription must begin again, because its module, its machine's name or its caller's roles have changed.
+    /// A call or a subscription must begin again, because its module, its machine's name or its caller's roles have
+    /// changed.
     Resume,
     /// A bug in Telegraft.
     Defect,
@@ -266,9 +272,20 @@ impl Cause {
         }
     }
 
-    /// The cause with this code and this reason.
+    /// The name of this cause in the text of a [`Refusal`], which appears in logs. It is the variant's name, except
+    /// that two variants keep the names under which they were released, because operators may search for those.
+    fn log_name(&self) -> String {
+        match self {
+            Self::Stopping => "Stopping".to_owned(),
+            Self::NotChanged => "NotChanged".to_owned(),
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// The cause with this gRPC code and this reason. A pair that this version does not know is [`Self::Foreign`].
     pub fn of_wire(code: Code, reason: &str) -> Self {
-        let known = ON_THE_WIRE.iter().find(|row| (row.1, row.2) == (code, reason));
+        let known =
+            ON_THE_WIRE.iter().find(|(_, known_code, known_reason)| (*known_code, *known_reason) == (code, reason));
         match known {
             Some((cause, ..)) => cause.clone(),
             None if reason == REJECTED => Self::Rejected(code),
@@ -278,19 +295,21 @@ impl Cause {
     }
 }
 
+/// The gRPC code and the reason of a cause. `None` if the cause has no fixed ones.
 fn on_the_wire(cause: &Cause) -> Option<(Code, &'static str)> {
-    ON_THE_WIRE.iter().find(|row| row.0 == *cause).map(|row| (row.1, row.2))
+    ON_THE_WIRE.iter().find(|(known, ..)| known == cause).map(|&(_, code, reason)| (code, reason))
 }
 
 /// A refused call: the cause, whether the write was applied, and a message for people.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{message} ({cause:?}, applied: {})", applied.name())]
+#[error("{message} ({}, applied: {})", cause.log_name(), applied.name())]
 pub struct Refusal {
     /// The cause, by which callers distinguish refusals.
     pub cause: Cause,
     /// Whether the write may have taken effect.
     pub applied: Applied,
-    /// For [`Cause::Overloaded`]: the pause before a retry, in milliseconds. 0 if nothing better than the usual is known.
+    /// For [`Cause::Overloaded`]: the pause before a retry, in milliseconds. 0 if nothing better than the usual is
+    /// known.
     pub retry_ms: u32,
     /// The leader's client address. Empty if it is unknown or irrelevant.
     pub leader: String,
@@ -360,7 +379,8 @@ impl Refusal {
         }
     }
 
-    /// Creates the refusal that replaces a reply, from the refusal of the memory for it.
+    /// Creates the refusal for a call that was carried out, but whose reply does not fit into memory. `no_room` is the
+    /// refusal of that memory.
     pub fn of_dropped_reply(no_room: Self) -> Self {
         let message = format!("the call was carried out, but its reply was dropped: {}", no_room.message);
         Self { message, ..no_room }.with_applied(Applied::Unknown)
@@ -451,7 +471,9 @@ pub fn code_name(number: u32) -> String {
     name
 }
 
-/// The refusal that ends a subscription which the client can resume. `why` completes "the subscription ends because …".
+/// The refusal that ends a subscription which the client can resume.
+///
+/// `why` completes "the subscription ends because …".
 pub fn ended(cause: Cause, why: &str) -> Refusal {
     Refusal::new(cause, format!("the subscription ends because {why}: resume it after its last position, at any host"))
 }

@@ -18,8 +18,8 @@ use crate::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_KEY, Refusal};
 /// RESOURCE_EXHAUSTED instead of a longer status; the rest is for the transport's own headers.
 const HEADER_BYTES_MAX: usize = 7 << 10;
 
-/// Maximum size of a status' headers on the way to a client, in bytes. nginx has 4 KiB for all headers of a response, and
-/// answers 502 if they need more; the rest is for the others, such as those of CORS.
+/// Maximum size of a status' headers on the way to a client, in bytes. nginx has 4 KiB for all headers of a response,
+/// and answers 502 if they need more; the rest is for the others, such as those of CORS.
 const PROXIED_BYTES_MAX: usize = 3_328;
 
 /// Size of a message and details together that fits both limits however they are encoded, in bytes.
@@ -53,8 +53,11 @@ impl From<Refusal> for Status {
             Some(details) => Self::with_error_details(cause.code(), message, details.clone()),
             None => Self::new(cause.code(), message),
         });
-        // Those libraries do not know whether a write may be repeated.
-        if let Some(ms) = retry_ms.filter(|_| applied == Applied::No) {
+        // The pushback makes gRPC's libraries retry by themselves. They do not know whether a write may be repeated, so
+        // they get it only for a call that certainly had no effect.
+        if applied == Applied::No
+            && let Some(ms) = retry_ms
+        {
             status.metadata_mut().insert(PUSHBACK_KEY, ms.into());
         }
         if let Some(source) = source {
@@ -73,9 +76,12 @@ impl IntoResponse for Refusal {
 /// Shortens the message of the status in the headers or trailers of a response, so that they pass through a proxy.
 pub fn fit_for_proxies(headers: &mut HeaderMap) {
     let bytes = |name| headers.get(name).map_or(0, |value: &http::HeaderValue| value.len());
-    let is_long = bytes(Status::GRPC_MESSAGE) + bytes(Status::GRPC_STATUS_DETAILS) > SHORT_BYTES_MAX;
-    let Some(long) = is_long.then(|| Status::from_header_map(headers)).flatten() else { return };
-    let details = tonic_types::pb::Status::decode(long.details()).ok().filter(|_| !long.details().is_empty());
+    if bytes(Status::GRPC_MESSAGE) + bytes(Status::GRPC_STATUS_DETAILS) <= SHORT_BYTES_MAX {
+        return;
+    }
+    let Some(long) = Status::from_header_map(headers) else { return };
+    // Empty bytes would decode as an empty message, and a status without details must not gain any.
+    let details = if long.details().is_empty() { None } else { tonic_types::pb::Status::decode(long.details()).ok() };
     let short = fitting(long.message(), PROXIED_BYTES_MAX, |message| {
         let details = details.clone().map(|details| tonic_types::pb::Status { message: message.clone(), ..details });
         Status::with_details(long.code(), message, details.map(|all| all.encode_to_vec()).unwrap_or_default().into())
@@ -87,27 +93,28 @@ pub fn fit_for_proxies(headers: &mut HeaderMap) {
 /// Creates a status with the message, shortened if the headers would exceed `bytes_max`. The headers contain
 /// the message twice, percent-encoded and in the details, and clients expect both to be equal, so one character takes
 /// up to 13 bytes.
-fn fitting(message: &str, bytes_max: usize, status: impl Fn(String) -> Status) -> Status {
+fn fitting(message: &str, bytes_max: usize, make_status: impl Fn(String) -> Status) -> Status {
     let fits = |status: &Status| header_bytes(status) <= bytes_max;
     if message.len() <= bytes_max {
-        let whole = status(message.to_owned());
+        let whole = make_status(message.to_owned());
         let is_short = message.len() + whole.details().len() <= SHORT_BYTES_MAX;
         if is_short || fits(&whole) {
             return whole;
         }
     }
-    let beginning = |bytes: usize| status(format!("{}…", cut(message, bytes)));
-    let mut short = 0;
-    let mut long = message.len().min(bytes_max);
-    while long - short > 1 {
-        let middle = short.midpoint(long);
-        if fits(&beginning(middle)) {
-            short = middle;
+    // A binary search for the longest beginning of the message that fits.
+    let truncated_to = |bytes: usize| make_status(format!("{}…", cut(message, bytes)));
+    let mut fitting_length = 0;
+    let mut excessive_length = message.len().min(bytes_max);
+    while excessive_length - fitting_length > 1 {
+        let middle = fitting_length.midpoint(excessive_length);
+        if fits(&truncated_to(middle)) {
+            fitting_length = middle;
         } else {
-            long = middle;
+            excessive_length = middle;
         }
     }
-    beginning(short)
+    truncated_to(fitting_length)
 }
 
 /// The size of a status' headers, in bytes: at least what HTTP/2 counts, and what it sends.

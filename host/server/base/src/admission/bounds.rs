@@ -1,5 +1,5 @@
-//! The bounds that protect a host from clients and peers (docs/operating/overload.md). Owns their names, and counts what each has
-//! refused.
+//! The limits that protect a host from clients and peers (docs/operating/overload.md), which are called *bounds*. This
+//! file names the bounds, and counts how often each one has refused something.
 
 use std::{
     sync::{
@@ -15,16 +15,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::refusal::{Cause, Refusal};
 
-/// Pause between two log lines about one bound.
+/// Minimum interval between two log lines about one bound.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes of a request or a reply for which a client gets one more second.
+/// The lowest transfer rate that a client must keep up: it gets one more second for each so many bytes.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Pause after which a client may try an upload again.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of calls that read a machine's history, limits, modules or alarms at once. Each takes one of the runtime's
-/// threads for blocking work, and without a free one the I/O threads would wait too.
+/// Maximum number of calls that read a machine's history, limits, modules or alarms at once. Each takes one of the
+/// runtime's threads for blocking work, and without a free one the I/O threads would wait too.
 const INSPECTIONS_MAX: usize = 16;
-/// How long such a call waits for its turn.
+/// How long such an inspection call waits for one of the [`INSPECTIONS_MAX`] permits before it is refused.
 const INSPECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A reason to refuse a call, a connection or a peer's message.
@@ -66,19 +66,19 @@ pub enum Bound {
     SlowSubscriber,
     /// A route's request has a wrong signature.
     RouteSignature,
-    /// Its caller has no valid token, or lacks a permission.
+    /// The caller of a route has no valid token, or lacks a permission.
     RouteAccess,
-    /// It may come from a web page that is not allowed.
+    /// A route's request may come from a web page whose origin is not allowed.
     RouteOrigin,
-    /// Its body is too large, or does not arrive.
+    /// The body of a route's request is too large, or does not arrive.
     RouteBody,
-    /// It exceeds the route's rate.
+    /// A request exceeds its route's rate limit.
     RouteRate,
-    /// Its id is missing, or belongs to a different request.
+    /// The id of a route's request is missing, or belongs to a different request.
     RouteId,
     /// There is no such route or machine.
     RouteUnknown,
-    /// The cluster cannot run it, or its module traps or reaches a limit.
+    /// The cluster cannot run a route's request, or the module traps or reaches a limit.
     RouteFailed,
 }
 
@@ -115,6 +115,7 @@ const NAMES: [(Bound, &str); 25] = [
 #[derive(Default)]
 struct Refusals {
     count: AtomicU64,
+    /// When a refusal by this bound was last logged.
     logged: Mutex<Option<Instant>>,
 }
 
@@ -134,10 +135,14 @@ pub struct Bounds {
 impl Bounds {
     /// Creates the bounds of a host on which nothing waits.
     pub fn new(settings: OverloadSettings) -> Arc<Self> {
-        let uploads = Semaphore::new(settings.uploads_max);
-        let inspections = Semaphore::new(INSPECTIONS_MAX);
-        let (waiting, streams_full, refusals) = Default::default();
-        Arc::new(Self { settings, waiting, streams_full, uploads, inspections, refusals })
+        Arc::new(Self {
+            waiting: AtomicU64::new(0),
+            streams_full: AtomicU64::new(0),
+            uploads: Semaphore::new(settings.uploads_max),
+            inspections: Semaphore::new(INSPECTIONS_MAX),
+            refusals: Default::default(),
+            settings,
+        })
     }
 
     /// Size of all requests and replies that wait, in bytes.
@@ -145,7 +150,8 @@ impl Bounds {
         self.waiting.load(Relaxed)
     }
 
-    /// How often a client's connection has reached `overload.streams_max`. The transport does not tell what it refuses then.
+    /// How often a client's connection has reached `overload.streams_max`. This stands in for the number of refused
+    /// streams, which the HTTP/2 library does not report.
     pub fn streams_full(&self) -> u64 {
         self.streams_full.load(Relaxed)
     }
@@ -191,8 +197,8 @@ impl Bounds {
 
     /// Lets a call read a machine's history, limits, modules or alarms. It counts until the permit is dropped.
     pub async fn begin_inspection(&self) -> Result<SemaphorePermit<'_>, Refusal> {
-        let turn = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
-        turn.ok().and_then(Result::ok).ok_or_else(|| {
+        let permit = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
+        permit.ok().and_then(Result::ok).ok_or_else(|| {
             let message = format!(
                 "this host already reads histories, limits, modules or alarms for {INSPECTIONS_MAX} calls: try again later"
             );
@@ -200,7 +206,7 @@ impl Bounds {
         })
     }
 
-    /// The time that a client has to send or to read so many bytes.
+    /// The time limit within which a client must send a request, or read a reply, of this many bytes.
     pub fn transfer_time(&self, bytes: u64) -> Duration {
         self.settings.transfer_time + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
     }

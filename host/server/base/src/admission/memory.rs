@@ -1,9 +1,9 @@
 //! The memory of requests and replies that wait, counted by connection. Owns how connections share it.
 //!
-//! A connection that holds little is *light*, and may use all of the host's memory. The others use three quarters of it, and
-//! each gets more only while it holds less than is still free of those. So `n` connections that take all they can settle at
-//! `1 / (n + 1)` each, and no list of connections is needed (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
-//! Shared-Memory Packet Switches", 1998).
+//! A connection that holds little is *light*, and may use all of `overload.memory_max`. The *heavy* connections share
+//! three quarters of it, and each one gets more only while it holds less than what is still free of those three
+//! quarters. So `n` connections that take all they can settle at `1 / (n + 1)` each, and no list of connections is
+//! needed (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
 
 use std::{
     sync::{
@@ -39,10 +39,11 @@ pub enum Weight {
     Heavy,
 }
 
-/// What one connection holds.
+/// The memory that the waiting requests and replies of one connection hold.
 pub struct Account {
     bounds: Arc<Bounds>,
     is_peer: bool,
+    /// Sum of the connection's charges, in bytes.
     held: AtomicU64,
     /// Number of calls under way.
     calls: AtomicU64,
@@ -52,11 +53,17 @@ pub struct Account {
 }
 
 impl Account {
-    /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
-    /// the host, and is never closed.
+    /// Creates the account of a new connection. A peer's connection carries the calls of many clients, so only the
+    /// host's limit applies to it, and it is never closed for overload.
     pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
-        let (held, calls, is_closed, socket) = Default::default();
-        Arc::new(Self { bounds, is_peer, held, calls, is_closed, socket })
+        Arc::new(Self {
+            bounds,
+            is_peer,
+            held: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
+            socket: AtomicWaker::new(),
+        })
     }
 
     /// An empty account of the same kind, for a call that is not to count with the others of this connection.
@@ -108,7 +115,8 @@ impl Account {
         Charge { account: self.clone(), bytes: AtomicU64::new(0), is_call: false }
     }
 
-    /// Closes a client's connection, which frees the replies that only the transport can free.
+    /// Closes a client's connection, and counts that as a refusal by `bound`. Replies that were handed to the transport
+    /// can be freed in no other way. Does nothing for a peer's connection.
     pub fn close(&self, bound: Bound, why: &str) {
         if !self.is_peer && !self.is_closed.swap(true, Release) {
             self.bounds.count(bound, why);
@@ -116,16 +124,18 @@ impl Account {
         }
     }
 
-    /// Whether the connection must end. If not, the task is woken when it must.
+    /// Whether [`Self::close`] was called. If not, the task of `context` is woken when it is called.
     pub fn poll_closed(&self, context: &Context<'_>) -> bool {
         self.socket.register(context.waker());
         self.is_closed.load(Acquire)
     }
 
-    /// Adds bytes. Returns what this connection holds with them, and what the host held without them.
-    fn add(&self, bytes: u64) -> (u64, u64) {
+    /// Counts more bytes without checking any limit.
+    fn add(&self, bytes: u64) -> MemoryUsage {
         HOST.count(Holder::Waiting, bytes);
-        (self.held.fetch_add(bytes, Relaxed) + bytes, self.bounds.waiting.fetch_add(bytes, Relaxed))
+        let connection_after = self.held.fetch_add(bytes, Relaxed) + bytes;
+        let host_before = self.bounds.waiting.fetch_add(bytes, Relaxed);
+        MemoryUsage { connection_after, host_before }
     }
 
     fn release(&self, bytes: u64) {
@@ -136,34 +146,49 @@ impl Account {
         }
     }
 
+    /// Counts more bytes if they fit within the limits, by the rule at the top of this file.
     fn take(&self, bytes: u64) -> Result<(), Refusal> {
-        let (held, before) = self.add(bytes);
-        let max = self.bounds.settings.memory_max;
-        let own_max = self.bounds.settings.connection_memory_max;
-        let is_over_own = held > own_max && !self.is_peer;
-        let has_room =
-            if held <= LIGHT_BYTES_MAX { before + bytes <= max } else { !is_over_own && before + held <= max / 4 * 3 };
-        let is_short = held > LIGHT_BYTES_MAX && HOST.pressure() == Pressure::Refuse;
-        if has_room && !is_short {
+        // Adding first, and releasing after a refusal, lets concurrent calls see each other's bytes without a lock.
+        let MemoryUsage { connection_after, host_before } = self.add(bytes);
+        let host_max = self.bounds.settings.memory_max;
+        let connection_max = self.bounds.settings.connection_memory_max;
+        let is_light = connection_after <= LIGHT_BYTES_MAX;
+        let exceeds_connection_max = connection_after > connection_max && !self.is_peer;
+        let has_room = if is_light {
+            host_before + bytes <= host_max
+        } else {
+            // The connection may hold at most as much as is still free of the heavy connections' three quarters.
+            !exceeds_connection_max && host_before + connection_after <= host_max / 4 * 3
+        };
+        let is_process_short_of_memory = !is_light && HOST.pressure() == Pressure::Refuse;
+        if has_room && !is_process_short_of_memory {
             return Ok(());
         }
         self.release(bytes);
-        if is_short {
+        if is_process_short_of_memory {
             let message = "this host is short of memory (memory_max): send fewer calls at once, and try again later";
             return Err(self.bounds.refuse(Bound::Memory, Cause::Overloaded, message.to_owned()));
         }
-        let (bound, whose, key, max) = if is_over_own {
-            (Bound::ConnectionMemory, "connection", "connection_memory_max", own_max)
+        let (bound, scope, key, max) = if exceeds_connection_max {
+            (Bound::ConnectionMemory, "connection", "connection_memory_max", connection_max)
         } else {
-            (Bound::Memory, "host", "memory_max", max)
+            (Bound::Memory, "host", "memory_max", host_max)
         };
         let message = format!(
-            "too many requests and replies wait on this {whose} (overload.{key}, {}): read the replies, send fewer calls at \
+            "too many requests and replies wait on this {scope} (overload.{key}, {}): read the replies, send fewer calls at \
              once, and try again later",
             format_size(max)
         );
         Err(self.bounds.refuse(bound, Cause::Overloaded, message))
     }
+}
+
+/// The counters that [`Account::add`] saw while it added bytes.
+struct MemoryUsage {
+    /// Bytes that the connection holds, including the added ones.
+    connection_after: u64,
+    /// Bytes that all connections of the host held, without the added ones.
+    host_before: u64,
 }
 
 /// Bytes that count for a connection until this is dropped.
@@ -196,22 +221,27 @@ impl Charge {
         Ok(())
     }
 
-    /// Counts more bytes that cannot be refused, such as those of a refusal. Closes the connection if its client lets so many
-    /// of them wait that it is far above its bound, or the host above its own.
+    /// Counts more bytes that cannot be refused, such as those of a refusal.
+    ///
+    /// A client that never reads its replies could use unlimited memory in this way. So the connection is closed if it
+    /// exceeds its own limit by a quarter, or if it is heavy while the host is above its limit.
     pub fn force(&self, bytes: u64) {
-        let (held, before) = self.account.add(bytes);
+        let MemoryUsage { connection_after, host_before } = self.account.add(bytes);
         self.bytes.fetch_add(bytes, Relaxed);
         let settings = &self.account.bounds.settings;
-        if held > settings.connection_memory_max / 4 * 5 || (held > LIGHT_BYTES_MAX && before > settings.memory_max) {
+        let is_far_above_connection_max = connection_after > settings.connection_memory_max / 4 * 5;
+        let is_heavy_on_full_host = connection_after > LIGHT_BYTES_MAX && host_before > settings.memory_max;
+        if is_far_above_connection_max || is_heavy_on_full_host {
             let why = "a connection was closed: its client sends calls, and lets too many of their replies wait";
             self.account.close(Bound::UnreadReply, why);
         }
     }
 
-    /// Counts fewer bytes, or none if there are not so many.
+    /// Releases `bytes` of this charge, or all of it if it is smaller.
     pub fn shrink(&self, bytes: u64) {
-        let (Ok(had) | Err(had)) = self.bytes.fetch_update(Relaxed, Relaxed, |had| Some(had.saturating_sub(bytes)));
-        self.account.release(had.min(bytes));
+        let (Ok(previous) | Err(previous)) =
+            self.bytes.fetch_update(Relaxed, Relaxed, |previous| Some(previous.saturating_sub(bytes)));
+        self.account.release(previous.min(bytes));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Protection from overload (docs/operating/overload.md). Owns the bounds, and the accounts that decide whether a call is
-//! admitted. The API (`checks::admission`) applies them to requests and replies.
+//! Protection from overload (docs/operating/overload.md). Owns the bounds, and the accounts that decide whether a call
+//! is admitted. The API (`checks::admission`) applies them to requests and replies.
 //!
 //! | file | owns |
 //! |---|---|

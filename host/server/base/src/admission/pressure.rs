@@ -7,10 +7,13 @@ use telegraft_ports::memory::{HOST, Pressure};
 
 use crate::process::{beat, simulated::Simulated};
 
-/// Interval between two measurements while the host is far from its budget, and from a quarter of it on.
-const INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(50));
+/// Interval between two measurements while the process uses less than a quarter of its budget.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between two measurements while the process uses at least a quarter of its budget.
+const FAST_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A number in `/proc/self/status` (proc_pid_status(5)).
+/// The number in the line of `/proc/self/status` that begins with `key` (proc_pid_status(5)). `None` if the system has
+/// no such file or line.
 pub fn of_process(key: &str) -> Option<u64> {
     let text = fs::read_to_string("/proc/self/status").ok()?;
     text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
@@ -25,7 +28,7 @@ pub fn resident_bytes() -> Option<u64> {
 pub async fn watch() {
     loop {
         HOST.set_used(Simulated::now().used_bytes.or_else(resident_bytes).unwrap_or(0));
-        beat::wait(if HOST.used() < HOST.total() / 4 { INTERVALS.0 } else { INTERVALS.1 }).await;
+        beat::wait(if HOST.used() < HOST.total() / 4 { SLOW_INTERVAL } else { FAST_INTERVAL }).await;
     }
 }
 

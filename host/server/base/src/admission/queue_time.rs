@@ -1,8 +1,9 @@
-//! Admission by queue time. A call that would wait too long is refused before any work is done for it, so the calls that are
-//! admitted are answered in time, whatever the load.
+//! Admission by queue time. A call that would wait too long is refused before any work is done for it, so the calls
+//! that are admitted are answered in time, whatever the load.
 //!
-//! A call that found `n` others ahead of it and was answered after `t` shows that each of them took `t / n`. The next call
-//! can expect that time for each call ahead of it. Each host estimates this for its own clients, wherever the leader is.
+//! A call that found `n` others ahead of it and was answered after `t` shows that each of them took `t / n`. The next
+//! call can expect that time for each call ahead of it. Each host estimates this for its own clients, wherever the
+//! leader is.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -17,32 +18,35 @@ use crate::refusal::{Cause, Refusal};
 
 /// Number of waiting calls below which none is refused. With so few, a slow answer means a slow call or an election.
 const SHORT_QUEUE: u64 = 16;
-/// Number of waiting calls below which only a call's own deadline counts. One `ClientStream` has at most so many.
+/// Number of waiting calls below which only a call's own deadline can refuse it, and `overload.queue_time_max` cannot.
+/// One `ClientStream` has at most so many calls under way.
 const LONG_QUEUE: u64 = 1_024;
-/// Number of calls ahead from which a call's time says something about the queue.
+/// Minimum number of calls that must have been ahead of a call for its latency to raise the estimate.
 const AHEAD_MIN: u64 = 4;
-/// Maximum factor by which a sample is extrapolated. A short queue is one batch, whose time is mostly that of the disks and the
-/// network, and says little about a long one.
+/// Maximum factor by which a sample is extrapolated. A short queue is one batch, whose time is mostly that of the disks
+/// and the network, and says little about a long one.
 const EXTRAPOLATION_MAX: u64 = 20;
-/// Time below which a call has not waited. Then it changes nothing that other threads read.
+/// Latency below which a call counts as not having waited. An idle queue then keeps its estimate of 0, and writes to no
+/// field of the estimate, which other threads read.
 const WAITED_MIN: Duration = Duration::from_millis(10);
-/// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
+/// Minimum lifetime of an estimate. An estimate lasts twice the latency of its sample, if that is longer.
 const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
-/// Time for which an estimate is not extrapolated after a pause of the machine has more than doubled it. The first answers
-/// then are those of the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
+/// Time for which an estimate is not extrapolated after a pause of the machine has more than doubled it. The first
+/// answers then are those of the calls with the fewest ahead, which overstate the time for each call. The answers that
+/// follow correct that.
 const SETTLING: Duration = Duration::from_millis(100);
 
 /// The writes or the reads of one machine that this host has admitted and not answered.
 pub struct QueueTime {
-    /// Whether calls are carried out even after their deadlines, like writes. Then those that time out count as samples too:
-    /// a machine answers a batch at once, so under overload all of its calls may be late.
+    /// Whether calls are carried out even after their deadlines, like writes. Then those that time out count as samples
+    /// too: a machine answers a batch at once, so under overload all of its calls may be late.
     runs_late_calls: bool,
     waiting: AtomicU64,
     /// Whether the machine answers nothing for a long time, so that there are no samples.
     is_stalled: AtomicBool,
     /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
     each_ns: AtomicU64,
-    /// Number of calls that this estimate comes from.
+    /// Length of the queue when the call was admitted that the estimate comes from, including that call.
     calls: AtomicU64,
     /// When that estimate is outdated, in nanoseconds after `created`.
     outdated_ns: AtomicU64,
@@ -59,9 +63,16 @@ impl QueueTime {
 
     /// Creates the queue of a machine's reads.
     pub fn of_reads() -> Self {
-        let (waiting, is_stalled, each_ns, calls, outdated_ns, settled_ns) = Default::default();
-        let created = Instant::now();
-        Self { runs_late_calls: false, waiting, is_stalled, each_ns, calls, outdated_ns, settled_ns, created }
+        Self {
+            runs_late_calls: false,
+            waiting: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
+            each_ns: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
+            outdated_ns: AtomicU64::new(0),
+            settled_ns: AtomicU64::new(0),
+            created: Instant::now(),
+        }
     }
 
     /// Whether the machine is busy with a migration.
@@ -69,13 +80,14 @@ impl QueueTime {
         self.is_stalled.load(Relaxed)
     }
 
-    /// Sets whether it is. Meanwhile the queue stays short, so that it leaves the host's memory to the other machines' calls.
+    /// Sets whether the machine is busy with a migration. While it is, heavy connections cannot make the queue longer
+    /// than [`LONG_QUEUE`], which leaves the host's memory to the calls of other machines.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.is_stalled.store(is_stalled, Relaxed);
     }
 
-    /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
-    /// for more than `overload.queue_time_max`.
+    /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would
+    /// wait for more than `overload.queue_time_max`.
     pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
         self.admit_at(Instant::now(), bounds, weight, deadline)
     }
@@ -89,19 +101,15 @@ impl QueueTime {
     ) -> Result<Admitted<'_>, Refusal> {
         let ahead = self.waiting.fetch_add(1, Relaxed);
         let admitted = Admitted { queue: self, ahead, since: now, is_ended: false };
-        let Some(refusal) = self.refusal(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
+        // After a refusal, dropping `admitted` takes the call out of the count again.
+        let Some(refusal) = self.refusal(ahead, bounds, weight, now, deadline) else { return Ok(admitted) };
         bounds.count(Bound::QueueTime, &refusal.message);
         Err(refusal)
     }
 
-    /// The refusal of a call behind so many others, if it would wait too long.
-    fn refusal(
-        &self,
-        ahead: u64,
-        (bounds, weight): (&Bounds, Weight),
-        now: Instant,
-        deadline: Instant,
-    ) -> Option<Refusal> {
+    /// The refusal for a call that has `ahead` calls before it, or `None` if the call is expected to be answered in
+    /// time.
+    fn refusal(&self, ahead: u64, bounds: &Bounds, weight: Weight, now: Instant, deadline: Instant) -> Option<Refusal> {
         if ahead < SHORT_QUEUE {
             return None;
         }
@@ -123,14 +131,16 @@ impl QueueTime {
         let ms = expected.as_millis();
         let message =
             format!("the call would wait about {ms} ms behind {ahead} others, more than {limit}: try again later");
-        // Soon enough that the queue is not empty by then.
+        // The client should retry soon enough that the queue has not run empty by then.
         Some(Refusal::new(Cause::Overloaded, message).with_retry_after(expected / 4))
     }
 
+    /// The estimated time that each waiting call adds, in nanoseconds. 0 if the estimate has expired.
     fn each_ns(&self, now: Instant) -> u64 {
         if nanoseconds(now - self.created) < self.outdated_ns.load(Relaxed) { self.each_ns.load(Relaxed) } else { 0 }
     }
 
+    /// Whether the estimate may be extrapolated to longer queues than that of its sample; see [`SETTLING`].
     fn is_settled(&self, now: Instant) -> bool {
         nanoseconds(now - self.created) >= self.settled_ns.load(Relaxed)
     }
@@ -140,7 +150,7 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A call that waits, until this is dropped.
+/// An admitted call. It counts as waiting until this is dropped.
 pub struct Admitted<'a> {
     queue: &'a QueueTime,
     ahead: u64,
@@ -149,7 +159,8 @@ pub struct Admitted<'a> {
 }
 
 impl Admitted<'_> {
-    /// Ends the call, and learns from its time. Most refusals say nothing about the machine's speed.
+    /// Ends the call, and updates the estimate from its latency. Refusals are left out, because they say nothing about
+    /// the machine's speed, except for rejections by the machine and for writes that have missed their deadline.
     pub fn end<T>(mut self, answer: &Result<T, Refusal>) {
         self.is_ended = true;
         match answer.as_ref().err().map(|refusal| &refusal.cause) {
@@ -159,31 +170,42 @@ impl Admitted<'_> {
         }
     }
 
-    fn learn(&self, time: Duration, is_late: bool) {
+    /// Updates the queue's estimate with this call as a sample. `is_late` means that the call was given up before its
+    /// answer, so that `latency` is only a lower bound.
+    fn learn(&self, latency: Duration, is_late: bool) {
         let queue = self.queue;
-        let now = self.since + time;
-        let each_ns = if time < WAITED_MIN { 0 } else { nanoseconds(time) / (self.ahead + 1) };
-        let before = queue.each_ns(now);
-        // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
-        let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
-        // Only once for the calls that waited together. Otherwise fast answers among slow ones would keep it from settling.
-        let follows_pause = time >= SETTLING && queue.is_settled(self.since);
-        if counts && follows_pause && each_ns > before.saturating_mul(2) {
+        let now = self.since + latency;
+        let sample_ns = if latency < WAITED_MIN { 0 } else { nanoseconds(latency) / (self.ahead + 1) };
+        let estimate_ns = queue.each_ns(now);
+        let replaces_estimate = if sample_ns > estimate_ns {
+            // A call with few others ahead has mostly waited for disks and the network, not for the queue.
+            self.ahead >= AHEAD_MIN
+        } else {
+            // A late call would have taken longer, so it cannot show that the queue has become faster.
+            sample_ns < estimate_ns && !is_late
+        };
+        // Calls that waited through the same pause start the settling time only once. Otherwise fast answers among slow
+        // ones would keep the estimate from settling.
+        let follows_pause = latency >= SETTLING && queue.is_settled(self.since);
+        if replaces_estimate && follows_pause && sample_ns > estimate_ns.saturating_mul(2) {
             queue.settled_ns.store(nanoseconds(now - queue.created + SETTLING), Relaxed);
         }
-        if counts {
-            queue.each_ns.store(each_ns, Relaxed);
+        if replaces_estimate {
+            queue.each_ns.store(sample_ns, Relaxed);
             queue.calls.store(self.ahead + 1, Relaxed);
         }
-        if counts || (is_late && each_ns > before / 2 && before > 0) {
-            queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(time * 2)), Relaxed);
+        // A late call that roughly agrees with the estimate shows that the overload lasts, and extends its lifetime.
+        let confirms_estimate = is_late && sample_ns > estimate_ns / 2 && estimate_ns > 0;
+        if replaces_estimate || confirms_estimate {
+            queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(latency * 2)), Relaxed);
         }
     }
 }
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        // A client often cancels just before its deadline. If all do, the estimate would be outdated, and admit a burst.
+        // Clients often cancel a call just before its deadline, so a canceled write is a sample too. Otherwise, if all
+        // clients did that, the estimate would expire, and the queue would admit a burst of calls.
         if !self.is_ended && self.queue.runs_late_calls && self.since.elapsed() >= ESTIMATE_LASTS_MIN {
             self.learn(self.since.elapsed(), true);
         }
@@ -197,7 +219,8 @@ mod tests {
 
     use super::*;
 
-    /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it was late.
+    /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it
+    /// was late.
     fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
         let queue = QueueTime::of_writes();
         let bounds = Bounds::new(OverloadSettings::default());

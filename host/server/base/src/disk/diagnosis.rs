@@ -20,25 +20,26 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Describes what is wrong with the disk, and what to do. `None` if the folder can be written.
 pub async fn diagnose(folder: &Path) -> Option<String> {
     let path = folder.to_owned();
-    let tried = tokio::task::spawn_blocking(move || try_disk(&path));
-    let found = match tokio::time::timeout(TRIAL_TIMEOUT, tried).await {
+    let probe = tokio::task::spawn_blocking(move || try_disk(&path));
+    let problem = match tokio::time::timeout(TRIAL_TIMEOUT, probe).await {
         Ok(Ok(Ok(()))) => return None,
         Ok(Ok(Err(error))) => describe(&error),
         // A panic is reported elsewhere.
         Ok(Err(_)) => return None,
         Err(_) => "does not answer: it is failing, or its network is down".to_owned(),
     };
-    Some(format!("the disk of {} {found}", folder.display()))
+    Some(format!("the disk of {} {problem}", folder.display()))
 }
 
 /// The time that a small write with its sync takes in a folder. Leaves no file.
 pub fn time_a_sync(folder: &Path) -> io::Result<Duration> {
     let mut file = tempfile::tempfile_in(folder)?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     file.write_all(&[0x55])?;
-    file.sync_data().map(|()| begun.elapsed())
+    file.sync_data().map(|()| started_at.elapsed())
 }
 
+/// Checks that the folder has some free space, and that a temporary file can be written and synced in it.
 fn try_disk(folder: &Path) -> io::Result<()> {
     if free_bytes(folder)? < FREE_BYTES_MIN {
         return Err(Errno::ENOSPC.into());
@@ -57,8 +58,8 @@ const FAILING: &[Errno] = &[
 
 /// Describes an error of the disk, and what to do about it.
 fn describe(error: &io::Error) -> String {
-    let known = error.raw_os_error().map(Errno::from_raw);
-    let text = match known {
+    let errno_of_error = error.raw_os_error().map(Errno::from_raw);
+    let text = match errno_of_error {
         Some(Errno::ENOSPC | Errno::EDQUOT | Errno::EFBIG) => {
             "is full: free some space, and start this host again; see docs/operating/repair/full-disk.md"
         }

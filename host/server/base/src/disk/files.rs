@@ -1,4 +1,4 @@
-//! Small files of the data folder, which a crash must leave old or new.
+//! Atomic replacement of the data folder's small files: after a crash, a file has either its old or its new content.
 
 use std::{
     fs::{self, File},

@@ -1,5 +1,5 @@
-//! The disk of the data folder. Owns the levels of its free `space`, its `diagnosis` after a fault, and how small `files` are
-//! replaced.
+//! The disk of the data folder. Owns the levels of its free `space`, its `diagnosis` after a fault, and how small
+//! `files` are replaced.
 
 pub mod diagnosis;
 pub mod files;

@@ -1,6 +1,8 @@
-//! The free disk space of this host, as a level. A write of the log that finds the disk full stops the host. So clients'
-//! writes are refused before that, and the rest of the space is for what frees some: snapshots, behind which logs are
-//! compacted, and the removal of machines and modules. A member's `condition` measures, and decides for each group.
+//! The free disk space of this host, as a level.
+//!
+//! A write of the log that finds the disk full stops the host. So clients' writes are refused before that happens, and
+//! the remaining space is for work that frees some: snapshots, after which logs are compacted, and the removal of
+//! machines and modules. `member::host::condition` measures the space, and decides for each group.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 
@@ -11,8 +13,8 @@ use telegraft_config::settings::{DiskSettings, format_size};
 const RESERVE_PART: u64 = 4;
 /// Maximum size of this reserve, in bytes. The host's own writes do not grow with the machines' data.
 const RESERVE_MAX: u64 = 1 << 30;
-/// Which part of its limit must be free beyond it before a level ends: a tenth. Otherwise a host near a limit would change
-/// its level all the time.
+/// A level ends only when the free space exceeds its limit by a tenth. Otherwise a host near a limit would change its
+/// level all the time.
 const RECOVERY_PART: u64 = 10;
 
 /// How much disk space is free. Each level includes the ones before it.
@@ -23,7 +25,8 @@ pub enum Level {
     Enough,
     /// Less than `disk.free_alarm`.
     Low,
-    /// Less than `disk.free_min`: this host does not count for clients' writes.
+    /// Less than `disk.free_min`: this host does not count toward the majority with free space that clients' writes
+    /// need.
     Full,
     /// Only the reserve: this host takes no clients' writes into its log.
     Reserve,
@@ -42,11 +45,14 @@ impl Level {
         }
     }
 
-    /// The level with this many free bytes, after another one.
-    fn of(free: u64, before: Self, settings: &DiskSettings) -> Self {
+    /// The level for `free` bytes of free space, if the level was `previous` until now. A level that has begun lasts
+    /// until the space exceeds its limit by a margin.
+    fn of(free: u64, previous: Self, settings: &DiskSettings) -> Self {
         let applies = |level: &Self| {
             let limit = level.limit(settings);
-            free < if before < *level { limit } else { limit.saturating_add(limit / RECOVERY_PART) }
+            let has_begun = previous >= *level;
+            let threshold = if has_begun { limit.saturating_add(limit / RECOVERY_PART) } else { limit };
+            free < threshold
         };
         Self::ALL.into_iter().rev().find(applies).unwrap_or_default()
     }
@@ -76,7 +82,8 @@ impl Space {
         self.free_bytes.load(Relaxed)
     }
 
-    /// The free space that is left before a level begins, in bytes. If it has begun, minus the space that would end it.
+    /// The number of bytes that can still be used before `level` begins. If the level has begun, the result is
+    /// negative, and says how many bytes must be freed to end the level.
     pub fn beyond(&self, level: Level, settings: &DiskSettings) -> i64 {
         let limit = level.limit(settings);
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -104,14 +111,15 @@ impl Space {
         self.any_is_full.store(any, Relaxed);
     }
 
-    /// The free space that a copy of a machine's data must leave, in bytes. While clients' writes are accepted, no copy may
-    /// end that. After that, a snapshot may use all but the reserve, because it frees space.
+    /// The free space that a copy of a machine's data must leave, in bytes. While clients' writes are accepted, a copy
+    /// must not use so much that they are refused. Once they are refused, a snapshot may use all but the reserve,
+    /// because it lets the log be compacted.
     pub fn left_by_copies(&self, settings: &DiskSettings) -> u64 {
         if self.is_full() { Level::Reserve.limit(settings) } else { settings.free_min }
     }
 
-    /// The free space that a snapshot from another host must leave, in bytes. Without it this host cannot follow, and the old
-    /// state is removed afterwards.
+    /// The free space that a snapshot from another host must leave, in bytes. It may use all but the reserve, because
+    /// this host cannot catch up without the snapshot, and because the old state is removed afterwards.
     pub fn left_by_snapshots_of_others(settings: &DiskSettings) -> u64 {
         Level::Reserve.limit(settings)
     }

@@ -21,7 +21,7 @@ impl Backoff {
         self.max
     }
 
-    /// Takes the pause before the next attempt.
+    /// Returns the pause before the next attempt, and doubles the one after it. Does not sleep.
     pub fn pause(&mut self) -> Duration {
         let doubled = self.next.saturating_mul(2).min(self.max);
         std::mem::replace(&mut self.next, doubled)

@@ -1,5 +1,5 @@
-//! The times at which the host's periodic tasks run: the multiples of their intervals. Tasks that are due together share one
-//! wake-up of their thread, which costs an idle host more than their work.
+//! The times at which the host's periodic tasks run: the multiples of their intervals. Tasks that are due together
+//! share one wake-up of their thread, which costs an idle host more than their work.
 //!
 //! The multiples are those of the wall clock at the start of the process. So the heartbeats of hosts whose clocks agree
 //! also arrive together.
@@ -15,15 +15,15 @@ use tokio::time::{Instant, Sleep, sleep_until};
 static ORIGIN: LazyLock<(Instant, Duration)> =
     LazyLock::new(|| (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()));
 
-/// The next multiple of `interval`, which is at most that far away.
+/// The next point in time that is a multiple of `interval`. It is at most `interval` away.
 pub fn next(interval: Duration) -> Instant {
     let (origin, since_epoch) = *ORIGIN;
     let now = Instant::now();
     now + until_multiple(since_epoch + now.saturating_duration_since(origin), interval)
 }
 
-/// Waits for the next multiple of `interval`, which may be at once. Not for a task that needs a pause, or that must not run
-/// on all hosts at the same time.
+/// Waits for the next multiple of `interval`, which may be at once. Not for a task that needs a pause, or that must not
+/// run on all hosts at the same time.
 pub fn wait(interval: Duration) -> Sleep {
     sleep_until(next(interval))
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `faults` | what stops the host, and how tasks are started |
 //! | `signals`, `systemd` | the order to stop; what the service manager is told |
-//! | `priority`, `work_queue`, `beat` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
+//! | `priority`, `work_queue`, `periodic` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
 //! | `backoff`, `watched` | the pauses between attempts; files that are read again |
 //! | `simulated` | conditions that tests simulate |
 //! | `thread_safe` | the proof that large structs may be shared by threads |

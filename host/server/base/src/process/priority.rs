@@ -1,8 +1,10 @@
-//! Precedence for the threads that consensus depends on: the I/O threads, which run the turns and carry the peers' messages,
-//! and the log thread. If a busy computer lets them wait for an election timeout, the group elects another leader.
+//! Precedence for the threads that consensus depends on: the I/O threads, which run the turns and carry the peers'
+//! messages, and the log thread. If a busy computer lets them wait for an election timeout, the group elects another
+//! leader.
 //!
-//! In a process with a lowered priority they return to the normal one, as far as the system permits (sched_setattr(2)).
-//! The threads for reads give way instead: when they are woken, they let the running thread finish its time slice.
+//! In a process with a lowered priority, these *urgent* threads return to the normal priority, as far as the system
+//! permits (sched_setattr(2)). The threads for reads yield instead: when they are woken, they let the running thread
+//! finish its time slice.
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -13,14 +15,14 @@ thread_local! {
     static IS_URGENT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Lets threads become urgent, unless the operator has chosen a scheduling policy for the process.
+/// Enables the other functions of this file, unless the operator has chosen a scheduling policy for the process.
 pub fn allow() {
     if let Some(nice) = system::nice_of_normal_thread() {
         let _ = USUAL_NICE.set(nice);
     }
 }
 
-/// Makes this thread urgent. Further calls do nothing.
+/// Gives this thread the highest priority that the system permits, up to the normal one. Further calls do nothing.
 pub fn become_urgent() {
     if let Some(&usual) = USUAL_NICE.get()
         && !IS_URGENT.replace(true)
@@ -30,15 +32,16 @@ pub fn become_urgent() {
     }
 }
 
-/// Gives up what a new thread has inherited from an urgent one.
+/// Resets this thread to the priority of the process. A new thread inherits the priority of an urgent one that starts
+/// it.
 pub fn become_usual() {
     if let Some(&usual) = USUAL_NICE.get() {
         system::schedule(Policy::Normal, usual);
     }
 }
 
-/// Keeps this thread from interrupting another one when it is woken. If all cores are busy, the I/O thread then hands over all
-/// calls that have arrived, instead of switching threads for each.
+/// Keeps this thread from interrupting another one when it is woken. If all cores are busy, the I/O thread then hands
+/// over all calls that have arrived, instead of switching threads for each.
 pub fn become_patient() {
     if let Some(&usual) = USUAL_NICE.get() {
         system::schedule(Policy::Batch, usual);
@@ -78,7 +81,8 @@ mod system {
     /// This thread's nice value, if it has the normal policy.
     pub fn nice_of_normal_thread() -> Option<i32> {
         let mut now = NORMAL;
-        // SAFETY: the call writes at most `SIZE` bytes to a structure of that size on this stack; 0 is the calling thread.
+        // SAFETY: the call writes at most `SIZE` bytes to a structure of that size on this stack; 0 is the calling
+        // thread.
         let result = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut now, SIZE, 0) };
         (result == 0 && now.sched_policy == NORMAL.sched_policy).then_some(now.sched_nice)
     }

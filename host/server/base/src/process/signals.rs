@@ -1,5 +1,6 @@
 //! Whether the host was told to stop (SIGTERM, SIGINT). Listens for the signals from the beginning, so that none is
-//! lost. A further signal ends the process at once, unless the host waits for one to cut its delay short.
+//! lost. A second signal ends the process at once, unless the host has asked for it with [`Stop::further_signal`], to
+//! cut its shutdown delay short.
 
 use std::{io, sync::Arc};
 
@@ -23,7 +24,7 @@ impl Stop {
     pub fn listen() -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let (told, stop) = watch::channel(false);
+        let (request_sender, stop) = watch::channel(false);
         let stop = Self { told: stop, listener: Arc::default() };
         let listener = stop.listener.clone();
         tokio::spawn(async move {
@@ -33,7 +34,7 @@ impl Stop {
                     Some(()) = interrupt.recv() => Signal::SIGINT,
                     else => return,
                 };
-                let is_first = !told.send_replace(true);
+                let is_first = !request_sender.send_replace(true);
                 if is_first {
                     continue;
                 }

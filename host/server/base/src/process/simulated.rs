@@ -1,6 +1,6 @@
 //! Conditions that tests simulate, because they cannot create them safely on a shared computer. A process simulates
-//! nothing unless the variable `TELEGRAFT_TEST_CONDITIONS` names a file, and then says so in its log. The file is TOML, and
-//! is read again and again, so that a test can change it while the host runs.
+//! nothing unless the variable `TELEGRAFT_TEST_CONDITIONS` names a file, and then says so in its log. The file is TOML,
+//! and is read again and again, so that a test can change it while the host runs.
 
 use std::{fs, num::NonZero, path::PathBuf, sync::LazyLock};
 
@@ -19,7 +19,7 @@ pub struct Simulated {
     pub used_bytes: Option<u64>,
     /// Calls whose payload contains this text crash the host. Read when a machine starts.
     pub crash_on: Option<String>,
-    /// How they do; see `Failpoint` in `telegraft-machine`.
+    /// How those calls crash the host; see `Failpoint` in `telegraft-machine`.
     pub crash_by: String,
     /// Number of entries for which machines remember a session. This and the following are read [once](Self::at_start).
     pub session_entries: Option<u64>,
@@ -66,11 +66,12 @@ impl Simulated {
     }
 }
 
+/// The path of the file with the conditions. `None` if the variable is unset or empty.
 fn file() -> Option<PathBuf> {
     std::env::var_os(VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// A file that is missing simulates nothing.
+/// Parses the file with the conditions. A file that is missing or unreadable simulates nothing.
 fn read(file: Option<PathBuf>) -> Result<Simulated, toml::de::Error> {
     file.and_then(|file| fs::read_to_string(file).ok()).map_or(Ok(Simulated::default()), |text| toml::from_str(&text))
 }

@@ -19,27 +19,32 @@ const STATUS_CHARS_MAX: usize = 800;
 /// How long to wait for a systemd that reads no messages.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reports why the host does not serve yet, and `after` some time that it has started nevertheless. Never ends.
-pub async fn report_waiting(why: &watch::Sender<String>, after: Duration) {
+/// Keeps systemd's status line equal to `why`, the reason why the host does not serve yet. Once `ready_after` has
+/// passed, also sends `READY=1`, so that `systemctl start` returns although the host still waits. Never ends.
+pub async fn report_waiting(why: &watch::Sender<String>, ready_after: Duration) {
     if !is_listening() {
         return pending().await;
     }
     let mut why = why.subscribe();
-    let mut started = std::pin::pin!(tokio::time::sleep(after));
-    let mut state = after.is_zero().then_some(NotifyState::Ready);
-    let mut is_reported = after.is_zero();
+    let mut ready_timer = std::pin::pin!(tokio::time::sleep(ready_after));
+    let mut state = ready_after.is_zero().then_some(NotifyState::Ready);
+    let mut is_ready_reported = ready_after.is_zero();
     loop {
         let status = why.borrow_and_update().clone();
         send(state.take(), &status).await;
         tokio::select! {
             // The sender is borrowed, so it outlives this loop.
             _ = why.changed() => {}
-            () = &mut started, if !is_reported => (state, is_reported) = (Some(NotifyState::Ready), true),
+            () = &mut ready_timer, if !is_ready_reported => {
+                state = Some(NotifyState::Ready);
+                is_ready_reported = true;
+            }
         }
     }
 }
 
-/// Reports that the host serves, and from then on what `not_ready` says, as `/readyz` does. Never ends.
+/// Sends `READY=1`, and from then on keeps the status line equal to what `/readyz` says. `not_ready` returns why the
+/// host is not ready, or `None` if it is. Never ends.
 pub async fn report_serving(id: u64, cluster: &str, not_ready: impl Fn() -> Option<String>) {
     if !is_listening() {
         return pending().await;
@@ -82,7 +87,8 @@ async fn send(state: Option<NotifyState<'static>>, status: &str) {
     let _ = tokio::time::timeout(SEND_TIMEOUT, sent).await;
 }
 
-/// A status may quote another host, and systemd would take each further line of it for an instruction.
+/// Shortens a status, and replaces its control characters by spaces. A status may quote another host, and systemd would
+/// take each further line for an instruction.
 fn one_line(status: &str) -> String {
     status.chars().take(STATUS_CHARS_MAX).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }

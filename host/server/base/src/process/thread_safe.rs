@@ -1,7 +1,8 @@
 //! [`thread_safe!`], which shortens builds.
 //!
-//! For each asynchronous function, the compiler proves again that all that it holds is `Send`, field by field. Through the structs
-//! that most functions hold, these are thousands of types, and the proofs take two fifths of the time to check the server.
+//! For each asynchronous function, the compiler proves again that all that it holds is `Send`, field by field. Through
+//! the structs that most functions hold, these are thousands of types, and the proofs take two fifths of the time to
+//! check the server.
 
 /// Proves once that a struct is `Send` and `Sync`. It does not compile unless it names all fields, and each is both.
 #[macro_export]

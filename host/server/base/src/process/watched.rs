@@ -1,5 +1,6 @@
-//! Files that are read again while the host runs: tokens, keys and certificates. Owns when they are read, and that a failure is
-//! logged once. Their owners compare them by content, which also notices a folder or a link that was replaced.
+//! Files that are read again while the host runs: tokens, keys and certificates. Owns when they are read, and that a
+//! failure is logged once. Their owners compare them by content, which also notices a folder or a link that was
+//! replaced.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use super::beat;
 /// Interval at which the files are read.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Has `reload` read the files of `owner` again and again, on a thread that may block.
+/// Calls `reload` with `owner` once in each [`INTERVAL`], on a thread that may block. Never ends.
 pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
     loop {
         beat::wait(INTERVAL).await;
@@ -34,11 +35,12 @@ pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
 pub struct Unusable(Mutex<Option<String>>);
 
 impl Unusable {
-    /// Records the outcome of a reload. Returns a failure that differs from the last outcome, for the log.
+    /// Records the outcome of a reload. Returns the failure's message if it is new, and so should be logged. Returns
+    /// `None` after a success, or if the last reload failed in the same way.
     pub fn note(&self, reloaded: anyhow::Result<()>) -> Option<String> {
-        let now = reloaded.err().map(|error| chain(&*error));
-        let before = std::mem::replace(&mut *self.0.lock(), now.clone());
-        now.filter(|why| before.as_ref() != Some(why))
+        let failure = reloaded.err().map(|error| chain(&*error));
+        let previous = std::mem::replace(&mut *self.0.lock(), failure.clone());
+        failure.filter(|why| previous.as_ref() != Some(why))
     }
 
     /// The failure of the last reload.

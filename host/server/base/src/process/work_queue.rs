@@ -1,5 +1,6 @@
-//! The queue of work for a pool of threads. Work is taken in the order of its arrival, by the thread that has worked last:
-//! its caches are warm, and the others stay asleep. Idle threads do not spin, because other threads need the cores.
+//! The queue of work for a pool of threads. Work is taken in the order of its arrival, by the thread that has worked
+//! last: its caches are warm, and the others stay asleep. Idle threads do not spin, because other threads need the
+//! cores.
 
 use std::{
     collections::VecDeque,
@@ -42,13 +43,15 @@ impl<T> Queue<T> {
         self.0.lock().items.push_back(item);
     }
 
-    /// If items wait although no thread is idle: the number of those that [`Self::pop`] has returned so far.
+    /// Detects a backlog: items wait although no thread is idle. Then returns the number of items that [`Self::pop`]
+    /// has returned so far, with which [`Self::pop_if_stuck`] can tell later whether the threads have made progress.
     pub fn backlog(&self) -> Option<u64> {
         let state = self.0.lock();
         (!state.items.is_empty() && state.idle.is_empty()).then_some(state.taken)
     }
 
-    /// The next item, if the queue's threads have taken none since this [backlog](Self::backlog). Otherwise it is left to them.
+    /// Takes the next item if the pool is stuck: no thread is idle, and none has taken an item since [`Self::backlog`]
+    /// returned `taken`. Otherwise leaves the items to the pool's threads, wakes an idle one, and returns `None`.
     pub fn pop_if_stuck(&self, taken: u64) -> Option<T> {
         let mut state = self.0.lock();
         if state.taken == taken && state.idle.is_empty() {

@@ -1,5 +1,5 @@
-//! The call that a task works for: its request id and its place in a trace. Owns their forms in metadata and between hosts.
-//! Neither allocates.
+//! The call that a task works for: its request id and its place in a trace. Owns their forms in metadata and between
+//! hosts. Neither allocates.
 
 use std::{fmt, str::from_utf8};
 
@@ -104,17 +104,17 @@ impl Parent {
 /// Whether a call is traced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trace {
-    /// It is not.
+    /// The call is not traced.
     #[default]
     Off,
-    /// Nobody has decided yet.
+    /// Neither the client nor a host has decided yet. The first span decides by sampling.
     Undecided,
-    /// It is, below this span.
+    /// The call is traced, and new spans are children of this span.
     Below(Parent),
 }
 
 impl Trace {
-    /// What the client has decided. A malformed `traceparent` counts as none.
+    /// Reads the client's decision from the header `traceparent`. A missing or malformed header is [`Self::Undecided`].
     pub fn of(headers: &HeaderMap) -> Self {
         let read = || {
             let mut parts = headers.get(TRACEPARENT)?.to_str().ok()?.split('-');

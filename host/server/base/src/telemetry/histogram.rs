@@ -10,7 +10,8 @@ pub const BOUNDS_US: [u64; 16] = [
     5_000_000, 10_000_000,
 ];
 
-/// Counts durations by their size, without a lock or an allocation. The page of metrics gives it its name and its labels.
+/// Counts durations by their size, without a lock or an allocation. The page of metrics gives it its name and its
+/// labels.
 #[derive(Debug)]
 pub struct Histogram(prometheus::Histogram);
 
@@ -42,7 +43,8 @@ impl Histogram {
         self.0.observe(time.as_secs_f64());
     }
 
-    /// The buckets and the sum at one moment. Spins until concurrent records have ended, so keep it off the runtime's threads.
+    /// The buckets and the sum at one moment. Spins until concurrent records have ended, so keep it off the runtime's
+    /// threads.
     pub fn metric(&self) -> Metric {
         self.0.metric()
     }

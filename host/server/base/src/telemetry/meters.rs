@@ -48,10 +48,10 @@ pub enum Ending {
 }
 
 impl Ending {
-    /// All endings.
+    /// All outcomes.
     pub const ALL: [Self; 4] = [Self::Ok, Self::Rejected, Self::Failed, Self::Canceled];
 
-    /// The ending's name in metrics and logs.
+    /// The outcome's name in metrics and logs.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -71,9 +71,9 @@ pub struct CallMeters {
 }
 
 impl CallMeters {
-    /// The number of calls with this ending.
-    pub fn ended(&self, ending: Ending) -> &Counter {
-        &self.ended[ending as usize]
+    /// The number of calls with this outcome.
+    pub fn ended(&self, outcome: Ending) -> &Counter {
+        &self.ended[outcome as usize]
     }
 }
 

@@ -1,5 +1,5 @@
-//! The meters of each gRPC method on the client port. Owns the bound on their number: a client chooses the names that it
-//! calls, and a module's author those that exist.
+//! The meters of each gRPC method on the client port. Owns the bound on their number: a client chooses the names that
+//! it calls, and a module's author those that exist.
 
 use std::{
     collections::HashMap,
@@ -81,6 +81,7 @@ pub struct Method {
 /// The methods that have meters. Finding one takes no lock.
 pub struct Methods {
     known: ArcSwap<HashMap<String, Arc<Method>>>,
+    /// The meters that all methods without their own share.
     other: Arc<Method>,
 }
 
@@ -91,14 +92,18 @@ impl Default for Methods {
 }
 
 impl Methods {
-    /// The meters of a method. One that has none yet gets them if it `exists`, and if there is room. All others share theirs.
+    /// The meters of the method `name`. A method without meters gets its own if it exists and there is room. Otherwise
+    /// it is counted as `other/other`. `exists` returns the method's streams, or `None` if there is no such method.
     pub fn get(&self, name: &str, exists: impl FnOnce() -> Option<Streams>) -> Arc<Method> {
         let known = self.known.load();
         if let Some(method) = known.get(name) {
             return method.clone();
         }
         let has_room = known.len() < METHODS_MAX && name.len() <= NAME_BYTES_MAX;
-        let Some(streams) = has_room.then(exists).flatten() else { return self.other.clone() };
+        if !has_room {
+            return self.other.clone();
+        }
+        let Some(streams) = exists() else { return self.other.clone() };
         let new = Arc::new(Method { name: name.to_owned(), streams, ..Method::default() });
         self.known.rcu(|known| {
             let mut known = HashMap::clone(known);

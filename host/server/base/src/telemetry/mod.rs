@@ -1,5 +1,5 @@
-//! What a host records about its own work, for operators (docs/operating/monitoring.md). A process runs one host, so the records
-//! are static, and any thread can record without a handle. Nothing here affects what the host does.
+//! What a host records about its own work, for operators (docs/operating/monitoring.md). A process runs one host, so
+//! the records are static, and any thread can record without a handle. Nothing here affects what the host does.
 //!
 //! | module | owns |
 //! |---|---|

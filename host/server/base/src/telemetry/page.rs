@@ -1,5 +1,6 @@
-//! Passes metrics to Prometheus' encoder. The host's parts keep their own values, so there is no registry, and nothing is
-//! stored for a machine. Each metric is encoded at once, so a page of many machines takes little more memory than its text.
+//! Passes metrics to Prometheus' encoder. The host's parts keep their own values, so there is no registry, and nothing
+//! is stored for a machine. Each metric is encoded at once, so a page of many machines takes little more memory than
+//! its text.
 
 use prometheus::{
     TextEncoder,
@@ -31,7 +32,8 @@ pub fn labels(pairs: &[(&str, &str)]) -> Labels {
 }
 
 impl Page {
-    /// Adds a metric without labels, by its whole name. It is a counter if its name ends with `_total`, otherwise a gauge.
+    /// Adds a metric without labels, by its whole name. It is a counter if its name ends with `_total`, otherwise a
+    /// gauge.
     pub fn one(&mut self, name: &str, help: &str, value: impl Number) {
         self.many(name, help, [(Labels::new(), value)]);
     }

@@ -18,7 +18,8 @@ static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 pub struct RecentLines;
 
 impl RecentLines {
-    /// Whether a line is kept. Those of guests, and those for debugging, may have data of machines or of calls.
+    /// Whether a line is kept. Guests' lines and debug lines are not, because they may contain data of machines or
+    /// calls.
     pub fn keeps(line: &Metadata<'_>) -> bool {
         *line.level() <= Level::INFO && line.target() != "telegraft::guest"
     }

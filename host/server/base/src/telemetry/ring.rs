@@ -22,12 +22,13 @@ pub struct Page<T> {
 }
 
 impl<T> Page<T> {
-    /// At most `limit` of `items` after `position`. `removed` is the number of earlier ones.
-    pub fn of<I>(items: &VecDeque<I>, removed: u64, (position, limit): (u64, usize), copy: impl Fn(&I) -> T) -> Self {
-        let known = usize::try_from(position.saturating_sub(removed)).unwrap_or(usize::MAX).min(items.len());
-        let end = known.saturating_add(limit).min(items.len());
+    /// Copies at most `limit` of `items`, beginning at the reader's `position`. Positions count from the start of the
+    /// whole series, of which the first `removed` items are no longer in `items`.
+    pub fn of<I>(items: &VecDeque<I>, removed: u64, position: u64, limit: usize, copy: impl Fn(&I) -> T) -> Self {
+        let start = usize::try_from(position.saturating_sub(removed)).unwrap_or(usize::MAX).min(items.len());
+        let end = start.saturating_add(limit).min(items.len());
         Self {
-            items: items.range(known..end).map(copy).collect(),
+            items: items.range(start..end).map(copy).collect(),
             next: removed + end as u64,
             has_more: end < items.len(),
             lost: removed.saturating_sub(position),
@@ -58,7 +59,7 @@ impl<T: Clone, const MAX: usize> Ring<T, MAX> {
 
     /// At most `limit` items after `position`.
     pub fn after(&self, position: u64, limit: usize) -> Page<T> {
-        Page::of(&self.items, self.removed, (position, limit), T::clone)
+        Page::of(&self.items, self.removed, position, limit, T::clone)
     }
 }
 

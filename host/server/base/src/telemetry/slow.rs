@@ -1,4 +1,5 @@
-//! What counts as slow, and how often it is logged: an overloaded host finds everything slow.
+//! The threshold above which a call or command is logged as slow, and the rate limit of those log lines. The limit is
+//! needed because everything is slow on an overloaded host.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -35,10 +36,10 @@ impl Rate {
         Self(Mutex::new(None))
     }
 
-    /// Whether another line may be logged now.
+    /// Counts a line, and returns whether it may be logged now.
     pub fn allows(&self) -> bool {
         let mut second = self.0.lock();
-        second.take_if(|(begun, _)| begun.elapsed() >= Duration::from_secs(1));
+        second.take_if(|(started_at, _)| started_at.elapsed() >= Duration::from_secs(1));
         let (_, lines) = second.get_or_insert_with(|| (Instant::now(), 0));
         *lines = lines.saturating_add(1);
         *lines <= LINES_PER_SECOND_MAX

@@ -1,5 +1,6 @@
-//! The way of the host's log to stderr. The reader of a pipe or the disk of a file can stall, and a thread that waited for it might
-//! be the one that carries Raft. So the lines go through a queue, and those that do not fit into it are lost.
+//! The way of the host's log to stderr. The reader of a pipe or the disk of a file can stall, and a thread that waited
+//! for it might be the one that carries Raft. So the lines go through a queue, and those that do not fit into it are
+//! lost.
 
 use std::{
     fs::File,
@@ -20,18 +21,21 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 /// Maximum number of lines in the queue.
 const LINES_MAX: usize = 4_096;
-/// How long a warning or an error is waited for. It may be the last line before a crash.
+/// How long a thread waits until its warning or error is written to a file. The line may be the last before a crash.
 const PATIENCE: Duration = Duration::from_millis(20);
 
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 static PROGRESS: Mutex<Progress> = Mutex::new(Progress { logged: 0, written: 0, late: 0 });
 static WRITTEN: Condvar = Condvar::new();
 
-/// Numbers of lines.
+/// How far the writing thread has come. Lines are numbered in the order in which they enter the queue.
 struct Progress {
+    /// Number of lines that were offered to the queue, including the dropped ones.
     logged: u64,
+    /// Number of lines that have left the queue.
     written: u64,
-    /// The newest line that was waited for in vain. Nobody waits again before it is written.
+    /// The number of the newest line whose wait timed out. Until it is written, stderr counts as stalled, and no thread
+    /// waits for its lines.
     late: u64,
 }
 
@@ -66,6 +70,7 @@ pub fn until_written() {
 /// Puts lines into the queue.
 struct Queued {
     queue: NonBlocking,
+    /// Whether a write waits up to [`PATIENCE`] until its line has reached stderr.
     waits: bool,
 }
 

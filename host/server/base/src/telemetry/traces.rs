@@ -1,5 +1,5 @@
-//! OpenTelemetry spans, and their export to a collector (OTLP over gRPC). Owns which calls are traced. Without a collector, a
-//! span is an empty value, and beginning one is a look at a static.
+//! OpenTelemetry spans, and their export to a collector (OTLP over gRPC). Owns which calls are traced. Without a
+//! collector, a span is an empty value, and beginning one is a look at a static.
 
 use std::{
     borrow::Cow,
@@ -75,6 +75,8 @@ pub fn start(
     Ok(Some(export(exporter, queue)))
 }
 
+/// Sends the queued spans to the collector in batches. Spans that cannot be sent are dropped, and only the beginning
+/// and the end of an outage are logged.
 async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Box<SpanData>>) {
     let mut batch = Vec::new();
     let mut failed_before = false;
@@ -174,7 +176,7 @@ impl Span {
 
     /// Makes this span the parent of those that a future begins.
     pub fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
-        // With an empty span the future must not decide again.
+        // An empty span sets `Trace::Off`, so that the future's own spans do not draw the sampling decision again.
         if are_on() {
             Either::Left(Context { trace: self.trace(), ..Context::current() }.around(future))
         } else {
