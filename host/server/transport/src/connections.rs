@@ -69,11 +69,11 @@ impl Ports {
     pub fn new(settings: &Settings) -> Self {
         let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
         let machines = OpenMachines::new(open_files, &settings.machine);
-        let own = OWN_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
-        let clients = clients_max(open_files, own, settings.requests.connections_max);
+        let reserved_files = OWN_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
+        let client_connections_max = clients_max(open_files, reserved_files, settings.requests.connections_max);
         let bounds = Bounds::new(settings.overload.clone());
         Self {
-            client: Port::within(&bounds, "client", clients),
+            client: Port::within(&bounds, "client", client_connections_max),
             peer: Port::within(&bounds, PEER, PEER_CONNECTIONS_MAX.min(open_files / 8)),
             http: Port::within(&bounds, "http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
             open_machines_max: machines.max,
@@ -104,7 +104,8 @@ impl Ports {
 /// Bounds the files of a machine on a host with many threads for reads.
 const IDLE_READERS_MAX: usize = 8;
 
-/// Maximum number of idle connections for reads that each machine keeps open to its database. It replaces the machine's default.
+/// Maximum number of idle connections for reads that each machine keeps open to its database. It replaces the machine's
+/// default.
 pub fn idle_readers(settings: &MachineSettings) -> usize {
     settings.query_threads.min(IDLE_READERS_MAX)
 }
@@ -116,20 +117,23 @@ struct OpenMachines {
 }
 
 impl OpenMachines {
-    /// As many as the settings say, with at most a quarter of all open files, or all but [`OTHER_FILES`].
+    /// Allows as many open machines as `machine.open_max` says, as far as their files fit. Machines may use a quarter
+    /// of the limit `open_files`, or all but [`OTHER_FILES`] of it, whichever is more.
     fn new(open_files: u64, settings: &MachineSettings) -> Self {
         let readers = idle_readers(settings) as u64;
-        let each = FILES_PER_MACHINE + readers * FILES_PER_IDLE_READER;
-        let files = (settings.open_max as u64 * each).min((open_files / 4).max(open_files.saturating_sub(OTHER_FILES)));
-        Self { max: usize::try_from(files / each).unwrap_or(usize::MAX), files }
+        let files_per_machine = FILES_PER_MACHINE + readers * FILES_PER_IDLE_READER;
+        let wanted_files = settings.open_max as u64 * files_per_machine;
+        let available_files = (open_files / 4).max(open_files.saturating_sub(OTHER_FILES));
+        let files = wanted_files.min(available_files);
+        Self { max: usize::try_from(files / files_per_machine).unwrap_or(usize::MAX), files }
     }
 }
 
-/// Maximum number of clients' connections for a limit of open files, of which the host needs `own`. `configured` is the
-/// setting; 0 stands for as many as possible.
-fn clients_max(open_files: u64, own: u64, configured: u64) -> u64 {
+/// Maximum number of clients' connections, if the process may open `open_files` files and needs `reserved_files` of
+/// them for other purposes. `configured` is the setting `requests.connections_max`; 0 stands for as many as possible.
+fn clients_max(open_files: u64, reserved_files: u64, configured: u64) -> u64 {
     // If there are not enough files for everything, clients get a quarter.
-    let allowed = open_files - own.min(open_files / 4 * 3);
+    let allowed = open_files - reserved_files.min(open_files / 4 * 3);
     if configured == 0 { allowed } else { configured.min(allowed) }
 }
 
@@ -151,15 +155,14 @@ pub struct Port {
 impl Port {
     /// Creates a port without connections.
     fn within(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
-        let (open, refused, logged, tls) = Default::default();
         Arc::new(Self {
             name,
             max,
             bounds: bounds.clone(),
-            open,
-            refused,
-            logged,
-            tls,
+            open: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            logged: Mutex::new(None),
+            tls: OnceLock::new(),
             keeps_alive: AtomicBool::new(true),
         })
     }
@@ -205,7 +208,7 @@ impl Port {
         self.refused.load(Relaxed)
     }
 
-    /// Reserves a place for a connection. Returns `None` if the limit is reached, and counts the connection as refused.
+    /// Reserves a slot for a connection. Returns `None` if the limit is reached, and counts the connection as refused.
     pub fn admit(self: &Arc<Self>) -> Option<Place> {
         if self.open.fetch_add(1, Relaxed) < self.max {
             return Some(Place(self.clone()));
@@ -234,7 +237,8 @@ impl Port {
         }
     }
 
-    /// Whether enough time has passed for another log line about this port.
+    /// Whether enough time has passed for another log line about this port. If so, the caller is expected to log one,
+    /// and the interval begins again.
     pub fn may_log(&self) -> bool {
         let mut logged = self.logged.lock();
         let due = logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
@@ -245,7 +249,7 @@ impl Port {
     }
 }
 
-/// A connection's place, which is free again when this is dropped.
+/// One of a port's limited slots for connections. The slot is free again when this is dropped.
 pub struct Place(Arc<Port>);
 
 impl Drop for Place {

@@ -33,13 +33,14 @@ impl Names {
         });
     }
 
-    /// The configuration for a client.
+    /// The TLS configuration for a client that asks for the server name `name`.
     pub(crate) fn choose(&self, credentials: &Credentials, name: &str) -> Arc<ServerConfig> {
         let all = self.0.borrow();
         credentials.server_for(name, all.get(name).and_then(|one| one.certificate.as_ref()))
     }
 
-    /// The configuration for a CA that checks a name. `None` if no order is under way.
+    /// The TLS configuration that answers a CA's challenge for `name`. Waits a moment if the name is one of the domains
+    /// but has no challenge yet. `None` if no order is under way.
     pub(crate) async fn challenge(&self, name: &str) -> Option<Arc<ServerConfig>> {
         let mut changes = self.0.subscribe();
         let known = changes.wait_for(|all| all.get(name).is_none_or(|one| one.challenge.is_some()));

@@ -55,20 +55,21 @@ pub struct PortTls {
     expiry_alarm: Duration,
     current: ArcSwap<Credentials>,
     reloads: AtomicU64,
-    /// What the files had when they were last read, or why they could not be read, and since when.
+    /// The result of the last reading of the files, and since when each reading has had that result.
     seen: Mutex<Option<(Result<Files, String>, Instant)>>,
     broken: Unusable,
     /// What the log has last said about expiry, and when.
     warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
 }
 
-/// When a certificate expires, and whether it has.
+/// When a certificate expires, and whether it has expired already.
 type Expiry = (SystemTime, bool);
 
 /// The TLS of the client port, the peer port and the HTTP port.
 pub type AllPorts = [Option<Arc<PortTls>>; 3];
 
-/// Loads the files of the ports that have TLS, and starts the task that reloads them. Must be called within the runtime.
+/// Loads the files of the ports that have TLS, and starts the task that reloads them. Must be called within the
+/// runtime.
 ///
 /// # Errors
 ///
@@ -97,8 +98,8 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
     Ok(all)
 }
 
-/// The threads for the handshakes of all ports: one for every four cores. Any stranger can make a host compute a handshake,
-/// and on the I/O threads a burst of them would delay Raft's heartbeats.
+/// The threads for the handshakes of all ports: one for every four cores. Any stranger can make a host compute a
+/// handshake, and on the I/O threads a burst of them would delay Raft's heartbeats.
 fn handshake_threads() -> anyhow::Result<Handle> {
     static THREADS: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
     let count = (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(1, THREADS_MAX);
@@ -106,6 +107,7 @@ fn handshake_threads() -> anyhow::Result<Handle> {
     Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
 }
 
+/// Reloads the files of all ports if they have changed, and warns of certificates that expire.
 fn follow(all: &AllPorts) {
     for tls in all.iter().flatten() {
         tls.follow_files(all);
@@ -128,6 +130,7 @@ fn presented(credentials: &Credentials) -> impl Iterator<Item = (&Path, &Facts)>
 }
 
 impl PortTls {
+    /// Reads the files of a port, and creates its TLS. `all` are the TLS settings of the whole host.
     fn load(
         port: &'static str,
         audience: Audience,
@@ -166,7 +169,7 @@ impl PortTls {
         presented(&self.current()).map(|(_, facts)| facts.expires).min()
     }
 
-    /// Number of reloads since the start. [`current`](Self::current) is at least that new afterwards.
+    /// Number of reloads since the start. A later call of [`current`](Self::current) includes at least these reloads.
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Acquire)
     }
@@ -201,9 +204,10 @@ impl PortTls {
     /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
     fn follow_files(&self, all: &AllPorts) {
         let files = read(&self.settings, &self.public).map_err(|error| chain(&*error));
-        let mut seen = self.seen.lock();
-        seen.take_if(|(before, _)| *before != files);
-        if seen.get_or_insert_with(|| (files.clone(), Instant::now())).1.elapsed() < SETTLING {
+        let mut last_read = self.seen.lock();
+        last_read.take_if(|(before, _)| *before != files);
+        let (_, unchanged_since) = last_read.get_or_insert_with(|| (files.clone(), Instant::now()));
+        if unchanged_since.elapsed() < SETTLING {
             return;
         }
         let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));
@@ -212,6 +216,9 @@ impl PortTls {
         }
     }
 
+    /// Replaces the port's credentials by those in `files`, unless they are unchanged. Fails, and keeps the old ones,
+    /// if a new certificate is not valid now, if the peer certificate has another name, or if hosts and clients would
+    /// share a CA.
     fn reload(&self, files: Files, all: &AllPorts) -> anyhow::Result<()> {
         let old = self.current();
         if files == old.files {
@@ -220,16 +227,17 @@ impl PortTls {
         let new = Credentials::new(files, self.audience)?;
         let cert = self.settings.cert.display();
         let now = SystemTime::now();
-        // A change of the CAs alone must take effect, whatever the state of the port's own certificate.
+        // Only changed certificates are checked. A change of the CAs alone must take effect even if the port's own
+        // certificate has expired.
         for ((path, facts), _) in presented(&new).zip(presented(&old)).filter(|(new, old)| new != old) {
             ensure!(facts.begins <= now, "{} is not valid before {}", path.display(), date(facts.begins));
             ensure!(facts.expires > now, "{} expired at {}", path.display(), date(facts.expires));
         }
         let name = new.own.name.as_deref().unwrap_or_default();
-        let known = old.own.name.as_deref().unwrap_or_default();
+        let previous_name = old.own.name.as_deref().unwrap_or_default();
         ensure!(
-            self.audience != Audience::Peers || name == known,
-            "{cert} has the name `{name}`, but the other hosts know this one as `{known}`"
+            self.audience != Audience::Peers || name == previous_name,
+            "{cert} has the name `{name}`, but the other hosts know this one as `{previous_name}`"
         );
         self.check_apart(&new, all)?;
         let expires = date(new.own.expires);
@@ -284,7 +292,8 @@ impl PortTls {
         }
     }
 
-    /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its life.
+    /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its
+    /// life.
     pub fn expiring(&self) -> Vec<String> {
         let current = self.current();
         let port = self.port;
@@ -310,7 +319,7 @@ impl PortTls {
         own.into_iter().chain(public).chain(authorities).collect()
     }
 
-    /// Describes that the port accepts plaintext, if it should not stay so.
+    /// The warning that the port also accepts plaintext. `None` if it does not, or if it is the HTTP port.
     fn open(&self) -> Option<String> {
         let port = self.port;
         // The HTTP port may stay open for probes: it changes nothing.
@@ -322,13 +331,17 @@ impl PortTls {
 
     /// Describes when a certificate expires, if that is soon or has happened.
     fn expiry(&self, facts: &Facts) -> Option<String> {
-        let Ok(left) = facts.expires.duration_since(SystemTime::now()) else {
+        let Ok(remaining) = facts.expires.duration_since(SystemTime::now()) else {
             return Some(format!("expired at {}", date(facts.expires)));
         };
         // Programs renew short-lived certificates when about a third of their life is left.
-        let life = facts.expires.duration_since(facts.begins).unwrap_or_default();
-        (left < self.expiry_alarm.min(life / 4)).then(|| {
-            format!("expires in {}, at {}", format_roughly(Duration::from_secs(left.as_secs())), date(facts.expires))
+        let lifetime = facts.expires.duration_since(facts.begins).unwrap_or_default();
+        (remaining < self.expiry_alarm.min(lifetime / 4)).then(|| {
+            format!(
+                "expires in {}, at {}",
+                format_roughly(Duration::from_secs(remaining.as_secs())),
+                date(facts.expires)
+            )
         })
     }
 }

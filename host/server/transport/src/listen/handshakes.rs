@@ -1,8 +1,8 @@
-//! The TLS handshakes of one port. Each is a task with a time limit, on threads of their own, so that none delays another
-//! connection.
+//! The TLS handshakes of one port. Each is a task with a time limit, on threads of their own, so that none delays
+//! another connection.
 //!
-//! Handshakes have at most half of the port's places, and a new one ends the oldest. So strangers who connect and stay
-//! silent cannot keep others out.
+//! Handshakes occupy at most half of the port's connection slots, and beyond that a new handshake aborts the oldest
+//! one. So unknown clients that connect and stay silent cannot keep others out.
 
 use std::{
     collections::BTreeMap,
@@ -96,19 +96,28 @@ impl Presented {
 /// The handshakes that are under way. Dropping them ends them.
 #[derive(Default)]
 pub struct Handshakes {
+    /// Each task returns its number, and the connection if its handshake has succeeded.
     tasks: JoinSet<(u64, Option<Accepted>)>,
     /// The tasks by their numbers, the oldest first.
     under_way: BTreeMap<u64, AbortHandle>,
+    /// Number of handshakes that have begun, which is also the number of the newest one.
     begun: u64,
 }
 
 impl Handshakes {
-    /// Begins the handshake of a new connection.
-    pub fn begin(&mut self, socket: (TcpStream, SocketAddr), place: Place, port: &Arc<Port>, tls: &Arc<PortTls>) {
+    /// Begins the handshake of a new connection. If too many are under way, aborts the oldest one.
+    pub fn begin(
+        &mut self,
+        socket: TcpStream,
+        address: SocketAddr,
+        place: Place,
+        port: &Arc<Port>,
+        tls: &Arc<PortTls>,
+    ) {
         self.begun += 1;
         let number = self.begun;
-        let handshake = Handshake { port: port.clone(), tls: tls.clone(), address: socket.1 };
-        let task = self.tasks.spawn_on(async move { (number, handshake.run(socket.0, place).await) }, &tls.threads);
+        let handshake = Handshake { port: port.clone(), tls: tls.clone(), address };
+        let task = self.tasks.spawn_on(async move { (number, handshake.run(socket, place).await) }, &tls.threads);
         self.under_way.insert(number, task);
         if self.under_way.len() as u64 > most(port)
             && let Some((_, oldest)) = self.under_way.pop_first()
@@ -118,7 +127,8 @@ impl Handshakes {
         }
     }
 
-    /// Whether another one may begin. It may not while one that was ended still has its place.
+    /// Whether another handshake may begin. An aborted handshake keeps its connection slot until its task has ended, so
+    /// no further one may begin before that.
     pub fn have_room(&self, port: &Port) -> bool {
         self.tasks.len() as u64 <= most(port)
     }
@@ -141,6 +151,7 @@ fn most(port: &Port) -> u64 {
     (port.max / 2).clamp(1, HANDSHAKES_MAX)
 }
 
+/// The handshake of one connection.
 struct Handshake {
     port: Arc<Port>,
     tls: Arc<PortTls>,
@@ -148,6 +159,8 @@ struct Handshake {
 }
 
 impl Handshake {
+    /// Runs the handshake within its time limit. Returns `None` if the connection is not to be served. A failure is
+    /// counted and logged only once, although a refused connection may time out afterwards.
     async fn run(self, socket: TcpStream, place: Place) -> Option<Accepted> {
         let mut is_reported = false;
         let mut report = |why: &str| {
@@ -162,6 +175,8 @@ impl Handshake {
         ended.inspect_err(|_| report("it took too long")).ok().flatten()
     }
 
+    /// Tells TLS from plaintext by the first byte, and completes or refuses the connection. Passes the reason for a
+    /// failure to `report`. Returns `None` if the connection is not to be served.
     async fn negotiate(&self, socket: TcpStream, place: Place, report: &mut impl FnMut(&str)) -> Option<Accepted> {
         let mut first = [0];
         // A probe of the port closes the connection without a byte. That is no failure.
@@ -194,16 +209,18 @@ impl Handshake {
         })
     }
 
-    /// Completes TLS with the certificate for the requested name. Returns `None` after it has answered a CA's challenge.
+    /// Completes TLS with the certificate for the requested name. Returns `None` if the client was a certificate
+    /// authority that has only checked its ACME challenge. An error includes the socket, if it can still be closed in
+    /// an orderly way.
     async fn accept(&self, socket: TcpStream) -> Result<Option<TlsStream<TcpStream>>, (io::Error, Option<TcpStream>)> {
         let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
-        let begun = (&mut acceptor).await;
-        let begun = begun.map_err(|error| (error, acceptor.take_io()))?;
-        let name = begun.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
-        let is_ca = begun.client_hello().alpn().is_some_and(|offered| offered.eq([ACME_TLS]));
+        let start = (&mut acceptor).await;
+        let start = start.map_err(|error| (error, acceptor.take_io()))?;
+        let name = start.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
+        let is_ca = start.client_hello().alpn().is_some_and(|offered| offered.eq([ACME_TLS]));
         let challenge = if is_ca { self.tls.names.challenge(&name).await } else { None };
         let config = challenge.unwrap_or_else(|| self.tls.names.choose(&self.tls.current(), &name));
-        let stream = begun.into_stream(config).into_fallible().await;
+        let stream = start.into_stream(config).into_fallible().await;
         let mut stream = stream.map_err(|(error, socket)| (error, Some(socket)))?;
         if is_ca {
             let _ = stream.shutdown().await;
@@ -212,7 +229,7 @@ impl Handshake {
         Ok(Some(stream))
     }
 
-    /// The name in a verified certificate. On the peer port there must be one.
+    /// The common name in a verified certificate. On the peer port, a certificate without a host's name is an error.
     fn name(&self, certificate: Option<&CertificateDer<'_>>) -> anyhow::Result<Option<Arc<str>>> {
         let facts = certificate.and_then(Facts::of);
         if self.port.is_for_peers() {

@@ -33,23 +33,23 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
 
-/// How long a connection may be silent before it is closed and its place is free again.
+/// How long a connection may be silent before it is closed and its slot is free again.
 #[derive(Clone, Copy, Debug)]
 pub enum Silence {
-    /// Limits the time until the first `PREFACE_BYTES`. After that, HTTP's own probes and time limits detect a client that is
-    /// gone.
+    /// Limits the time until the first `PREFACE_BYTES`. After that, HTTP's own probes and time limits detect a client
+    /// that is gone.
     AtFirst(Duration),
     /// Limits every silence.
     Ever(Duration),
 }
 
-/// The connections of one port.
+/// Accepts the connections of one port.
 pub struct Incoming {
     listener: TcpListener,
     pub(super) port: Arc<Port>,
     silence: Silence,
     handshakes: Handshakes,
-    /// The open connections, the oldest first, if a new one may replace it.
+    /// The open connections, the oldest first. `None` unless a new connection may replace the oldest one.
     replaceable: Option<VecDeque<Weak<Account>>>,
 }
 
@@ -59,16 +59,20 @@ impl Incoming {
         Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }
     }
 
-    /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be answered
-    /// even if somebody holds all of its connections.
+    /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be
+    /// answered even if somebody holds all of its connections.
     pub fn replacing_oldest(self) -> Self {
         Self { replaceable: Some(VecDeque::new()), ..self }
     }
 
-    /// If the port is full, closes its oldest connection, and waits for that one's place.
+    /// If the port is full and [replaces connections](Self::replacing_oldest), closes its oldest connection, and waits
+    /// a moment for the slot to become free.
     async fn make_room(&mut self) {
         let is_full = || self.port.open() >= self.port.max;
-        let Some(open) = self.replaceable.as_mut().filter(|_| is_full()) else { return };
+        let Some(open) = self.replaceable.as_mut() else { return };
+        if !is_full() {
+            return;
+        }
         let Some(oldest) = std::iter::from_fn(|| open.pop_front()).find_map(|account| account.upgrade()) else {
             return;
         };
@@ -79,6 +83,7 @@ impl Incoming {
         }
     }
 
+    /// Waits for the next connection that is ready for HTTP, and returns it with its client's address.
     async fn next(&mut self) -> (Connection, SocketAddr) {
         let accepted = self.admit().await;
         let address = accepted.remote.address();
@@ -89,6 +94,7 @@ impl Incoming {
         (Connection::new(accepted, self.silence), address)
     }
 
+    /// Accepts sockets and drives their handshakes until one connection is ready for HTTP.
     async fn admit(&mut self) -> Accepted {
         loop {
             let socket = tokio::select! {
@@ -110,7 +116,7 @@ impl Incoming {
                         // from it reports that.
                         let _ = stream.set_nodelay(true);
                         match self.port.tls() {
-                            Some(tls) => self.handshakes.begin((stream, address), place, &self.port, tls),
+                            Some(tls) => self.handshakes.begin(stream, address, place, &self.port, tls),
                             None => return Accepted::plain(stream, address, place, &self.port),
                         }
                     }
@@ -150,7 +156,7 @@ impl axum::serve::Listener for Incoming {
     }
 }
 
-/// An open connection. It occupies a place of its port until it is closed.
+/// An open connection. It occupies a slot of its port until it is closed.
 pub struct Connection {
     stream: Socket,
     remote: Remote,
@@ -167,13 +173,13 @@ pub struct Connection {
 
 impl Connection {
     fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
-        let (Silence::AtFirst(most) | Silence::Ever(most)) = silence;
+        let (Silence::AtFirst(limit) | Silence::Ever(limit)) = silence;
         Self {
             stream,
             remote,
             presented,
             silence,
-            end: Some(Box::pin(tokio::time::sleep(most))),
+            end: Some(Box::pin(tokio::time::sleep(limit))),
             heard: 0,
             stalled: None,
             _place: place,
@@ -183,13 +189,14 @@ impl Connection {
     /// Restarts or ends the limit on silence, after some bytes have arrived.
     fn is_heard(&mut self, bytes: usize) {
         match (self.silence, &mut self.end) {
-            (Silence::Ever(most), Some(end)) => end.as_mut().reset(Instant::now() + most),
+            (Silence::Ever(limit), Some(end)) => end.as_mut().reset(Instant::now() + limit),
             _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
             _ => self.end = None,
         }
     }
 
-    /// Fails an operation that has to wait if the host has closed the connection.
+    /// Passes on the result of an operation, but fails a pending one if the host has closed the connection for
+    /// overload.
     fn unless_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if poll.is_pending() && self.remote.account().poll_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
@@ -197,8 +204,8 @@ impl Connection {
         poll
     }
 
-    /// Like [`Self::unless_closed`], for writing. Also fails if a client has taken nothing for too long: over HTTP/1.1, no
-    /// probe notices one that lets small replies pile up.
+    /// Like [`Self::unless_closed`], for writing. Also closes the connection if its client has read nothing for too
+    /// long. Over HTTP/1.1, no probe would notice a client that lets small replies pile up.
     fn unless_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if poll.is_pending() && !self.remote.is_on_peer_port() {
             let account = self.remote.account();

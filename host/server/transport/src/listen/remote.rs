@@ -40,12 +40,12 @@ impl Remote {
 
     /// The common name of the client's verified certificate. Always `None` on the peer port.
     pub fn certificate_name(&self) -> Option<&Arc<str>> {
-        self.name.as_ref().filter(|_| !self.is_on_peer_port)
+        if self.is_on_peer_port { None } else { self.name.as_ref() }
     }
 
     /// The common name of another host's verified certificate. Always `None` on the client port.
     pub fn host_certificate_name(&self) -> Option<&Arc<str>> {
-        self.name.as_ref().filter(|_| self.is_on_peer_port)
+        if self.is_on_peer_port { self.name.as_ref() } else { None }
     }
 
     /// Whether the connection is to the port for other hosts. Unlike metadata, a client cannot forge this.
