@@ -1,6 +1,6 @@
-//! Compares clocks. Entries carry the time of the leader that proposed them, and the machine's time never decreases: a leader
-//! with a clock that is ahead would stop time for all modules until the other clocks have reached it. So this host's clock is
-//! compared with those of the other hosts before an entry gets its time (`host::condition`).
+//! Compares clocks. Entries carry the time of the leader that proposed them, and the machine's time never decreases: a
+//! leader with a clock that is ahead would stop time for all modules until the other clocks have reached it. So this
+//! host's clock is compared with those of the other hosts before an entry gets its time (`host::condition`).
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
@@ -11,7 +11,8 @@ use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Change of this host's clock from which it counts as set, in microseconds. Reading it on a busy computer looks like a change.
+/// Smallest jump of this host's clock that counts as the clock being set, in microseconds. On a busy computer, a delay
+/// between the readings of the two clocks looks like a small jump.
 const SET_US_MIN: u64 = 10_000;
 
 #[cfg(target_os = "linux")]
@@ -20,7 +21,8 @@ const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 const BOOT_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 
 /// Reads a clock that keeps running while this process is paused and while the computer is suspended, for leases and
-/// revocations. A virtual machine that is frozen together with its clock notices nothing: neither is safe there.
+/// revocations. A virtual machine that is frozen together with its clock notices nothing, so leases and revocations are
+/// not safe there.
 ///
 /// # Errors
 ///
@@ -29,8 +31,8 @@ pub fn since_boot() -> nix::Result<Duration> {
     clock_gettime(BOOT_CLOCK).map(Duration::from)
 }
 
-/// Microseconds since the Unix epoch that a clock showed, or would have shown, when this process started. It changes only if
-/// the clock is set, so clocks that were read at different times can be compared.
+/// Microseconds since the Unix epoch that a clock showed, or would have shown, when this process started. It changes
+/// only if the clock is set, so clocks that were read at different times can be compared.
 pub type Origin = i64;
 
 /// This host's clock, and the median of all hosts' clocks.
@@ -40,6 +42,7 @@ pub struct HostClock {
     /// Microseconds that a unit test adds to this host's clock.
     #[cfg(test)]
     simulated_us: AtomicI64,
+    /// The median of the origins of all hosts' clocks, including this one.
     median: AtomicI64,
     /// Whether this clock was last found to be too far from the median.
     off: AtomicBool,
@@ -85,8 +88,10 @@ impl HostClock {
         origin.saturating_sub(self.median.load(Relaxed))
     }
 
-    /// Determines the median of this host's clock and the others'. Of two in the middle the earlier one counts: while time waits
-    /// nothing is lost, but it cannot go back.
+    /// Determines the median of this host's clock and the others', and notices if this host's clock has jumped.
+    ///
+    /// Of two clocks in the middle, the earlier one counts. A machine's time that lags catches up later, but a time
+    /// that is too far ahead can never be taken back.
     pub fn compare(&self, others: impl FnOnce() -> Vec<Origin>) {
         let _comparing = self.comparing.lock();
         let mut origins = others();

@@ -1,4 +1,5 @@
-//! This host as a member of its cluster: who it is, what it knows of the other hosts, and how it calls them. Knows no replica.
+//! This host as a member of its cluster: who it is, what it knows of the other hosts, and how it calls them. Knows no
+//! replica.
 //!
 //! | module | owns |
 //! |---|---|

@@ -1,5 +1,6 @@
-//! Which peer certificate belongs to which member. The directory records the common name of each member's certificate, and
-//! never changes it. A certificate of the peers' CA proves its name; this file decides whether that is the member's.
+//! Which peer certificate belongs to which member. The directory records the common name of each member's certificate,
+//! and never changes it. A certificate of the peers' CA proves its name; this file decides whether that is the
+//! member's.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +24,8 @@ impl CertificateNames {
         Self { directory: host.directory.subscribe(), at_joining: host.member.certificate_names.clone() }
     }
 
-    /// Checks that the holder of a certificate with `name` may be host `id`. `is_up` says whether a member is connected.
+    /// Checks that the holder of a certificate with `name` may be host `id`: the name must be the recorded one of that
+    /// host, or, if the host has none yet, a name that no other member has. `is_up` says whether a member is connected.
     ///
     /// # Errors
     ///
@@ -41,7 +43,9 @@ impl CertificateNames {
             (Some(recorded), _) if !recorded.is_empty() => {
                 Err(format!("the certificate of host {id} must have the name `{recorded}`, not `{name}`"))
             }
-            // An unknown host may have replaced the holder, and may lead: this host could never learn of that if it refused.
+            // A host that this one does not know yet may have replaced the name's former holder, and may be the leader.
+            // If this host refused it, it could never learn of the replacement. So it is accepted while the former
+            // holder is down.
             (None, Some(holder)) if !is_up(holder) => Ok(()),
             (_, Some(holder)) => Err(format!(
                 "the certificate with the name `{name}` is that of host {holder}: host {id} needs one with another name"
@@ -50,7 +54,8 @@ impl CertificateNames {
         }
     }
 
-    /// Whether the directory has a name for host `id`. Then the result of [`check`](Self::check) cannot change any more.
+    /// Whether the directory has a name for host `id`. Then the result of [`check`](Self::check) cannot change any
+    /// more.
     pub fn is_settled(&self, id: NodeId) -> bool {
         self.directory.borrow().hosts.get(&id).is_some_and(|host| !host.certificate_name.is_empty())
     }
@@ -68,7 +73,9 @@ pub fn own(host: &HostState) -> Option<Arc<str>> {
     host.ports.peer.tls()?.current().own.name.clone()
 }
 
-/// The name that this host's record should have. It is never one that the directory would refuse.
+/// The certificate name that this host's record in the directory should have. That is the name of its own certificate
+/// if the record has none yet and no other member has that name. Otherwise it is the recorded name, since the directory
+/// would refuse a change.
 pub fn to_record(host: &HostState, state: &State) -> String {
     let recorded = state.hosts.get(&host.id()).map(|known| known.certificate_name.clone()).unwrap_or_default();
     let can_be_set = |name: &Arc<str>| {

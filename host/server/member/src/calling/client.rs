@@ -1,5 +1,5 @@
-//! Calls of another host's service for peers. Owns what each call says of this host, how long its answer may take, and how large
-//! that may be.
+//! Calls of another host's service for peers. Owns what each call says of this host, how long its answer may take, and
+//! how large that may be.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ pub const AT_ONCE: Duration = Duration::from_millis(500);
 /// Time limit for an answer from the other host's memory.
 pub const SOON: Duration = Duration::from_secs(2);
 
-/// Maximum time by which a slow link extends a time limit. A link that is slower than this loses its connections anyway.
+/// Maximum time by which a slow link extends a time limit. A link that is slower than this loses its connections
+/// anyway.
 const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum size of an answer without a machine's data, in bytes.
@@ -46,7 +47,8 @@ pub struct Call {
     metadata: MetadataMap,
     /// Replaces the method's time limit.
     timeout: Option<Duration>,
-    /// Is added to the time limit. Otherwise no call would ever succeed over a link whose round trip exceeds that limit.
+    /// Is added to the time limit. Otherwise no call would ever succeed over a link whose round trip exceeds that
+    /// limit.
     link_allowance: Duration,
 }
 
@@ -93,8 +95,8 @@ impl Call {
     }
 }
 
-/// Defines each method with its time limit and its largest answer. The futures are boxed, because the tasks of thousands of idle
-/// groups would each have room for one.
+/// Defines each method with its time limit and its largest answer. The futures are boxed, because the tasks of
+/// thousands of idle groups would each have room for one.
 macro_rules! methods {
     ($($name:ident($request:ty) -> $reply:ty, $timeout:expr, $bytes_max:expr;)*) => {
         impl Call {$(

@@ -26,14 +26,19 @@ pub fn said_by_host(status: &Status) -> Option<Refusal> {
     refusal.cause.reason().is_some().then_some(refusal)
 }
 
-/// What a client gets instead of another host's refusal of this host, as when one of the two was just removed or replaced. It
-/// is no fault of the client, which can ask another host. Returns `None` for all other statuses.
+/// Translates another host's refusal of this host, as when one of the two was just removed or replaced, into a refusal
+/// for the client. The original code, `PERMISSION_DENIED`, would blame the client, which only needs to ask another
+/// host. Returns `None` for all other statuses.
 pub fn of_this_host(status: &Status) -> Option<Refusal> {
-    let refusal = (status.code() == Code::PermissionDenied).then(|| of_status(status))?;
-    matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster).then(|| {
-        let message = format!("the host that has this machine refuses this one; ask another host. {}", refusal.message);
-        Refusal::new(Cause::ShutOut, message)
-    })
+    if status.code() != Code::PermissionDenied {
+        return None;
+    }
+    let refusal = of_status(status);
+    if !matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster) {
+        return None;
+    }
+    let message = format!("the host that has this machine refuses this one; ask another host. {}", refusal.message);
+    Some(Refusal::new(Cause::ShutOut, message))
 }
 
 /// Decodes the status of a call that this host has made for a client.
@@ -41,6 +46,8 @@ pub fn for_client(status: &Status) -> Refusal {
     of_this_host(status).unwrap_or_else(|| of_status(status))
 }
 
+/// Rebuilds a refusal from the parts of a status. Without Telegraft's `ErrorInfo` the status comes from the transport,
+/// so it is unknown whether the call was applied.
 fn read(code: Code, message: String, details: &[u8]) -> Refusal {
     let status = pb::Status::decode(details).unwrap_or_default();
     let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) else {

@@ -1,4 +1,5 @@
-//! Measures round trips to the other hosts, for metrics and for the time limits of calls: the time of a call that the peer answers from memory.
+//! Measures round trips to the other hosts, for metrics and for the time limits of calls. A round trip is the time of a
+//! call that the peer answers from memory.
 
 use std::{
     ops::Bound::{Excluded, Unbounded},
@@ -22,30 +23,33 @@ const PEERS_MAX: usize = 4;
 /// Time limit of one measurement. One that exceeds it counts with this time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Measures as long as the host runs.
+/// Measures the round trips to the hosts that are not down, a few at a time and in rotation. Runs as long as the host.
 pub async fn measure(host: Arc<HostState>) {
-    let mut last = host.id();
+    let mut last_measured = host.id();
     loop {
         beat::wait(INTERVAL).await;
         let peers = host.peers.all();
         METERS.keep_round_trips(|id| peers.contains_key(&id));
-        let in_turn = peers.range((Excluded(last), Unbounded)).chain(peers.range(..=last)).map(|(id, _)| *id);
-        let next: Vec<_> = in_turn.filter(|id| !host.is_down(*id)).take(PEERS_MAX).collect();
-        last = next.last().copied().unwrap_or(last);
+        let rotation =
+            peers.range((Excluded(last_measured), Unbounded)).chain(peers.range(..=last_measured)).map(|(id, _)| *id);
+        let next: Vec<_> = rotation.filter(|id| !host.is_down(*id)).take(PEERS_MAX).collect();
+        last_measured = next.last().copied().unwrap_or(last_measured);
         join_all(next.into_iter().map(|id| measure_one(&host, id))).await;
     }
 }
 
+/// Measures the round trip to the host `id` once.
 async fn measure_one(host: &HostState, id: NodeId) {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
     let call = Call::to(host, id).within(TIMEOUT);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let answer = call.condition(request).await;
-    let round_trip = begun.elapsed();
+    let round_trip = started_at.elapsed();
     if matches!(answer, Ok(_) | Err(Failure::TimedOut)) {
         METERS.record_round_trip(id, round_trip);
     }
-    // A host that does not answer at all must not be waited for any longer than before.
+    // Only an answer changes the peer's round trip, which extends the time limits of calls. A timeout must not, or this
+    // host would wait longer and longer for a host that does not answer at all.
     if answer.is_ok()
         && let Some(peer) = host.peer(id)
     {

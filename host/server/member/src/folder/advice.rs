@@ -7,8 +7,9 @@ use telegraft_ports::anchor;
 /// The runbook for a data folder that is missing, hidden, outdated, or another host's.
 pub const RUNBOOK: &str = "docs/operating/repair/wrong-disk.md";
 
-/// The command that sets aside the data in `data_dir`, after which its host joins as a new one. The command is always safe, because
-/// it deletes nothing, and refuses if a machine needs the host. `other_host` is the client address of another member.
+/// The command that sets aside the data in `data_dir`, after which its host joins as a new one. The command is always
+/// safe, because it deletes nothing, and refuses if a machine needs the host. `other_host` is the client address of
+/// another member.
 pub fn replace_command(data_dir: &Path, other_host: Option<&str>) -> String {
     let name = anchor::name_of(data_dir);
     let name = std::path::absolute(&name).unwrap_or(name);

@@ -1,7 +1,9 @@
-//! The lock that keeps other hosts out of a data folder. The log has a lock too, but a host writes its identity before it has a log.
+//! The lock that keeps other hosts out of a data folder. The log has a lock too, but a host writes its identity before
+//! it has a log.
 //!
-//! The lock belongs to an open folder, not to a path. So the host reaches its files through the [anchor](telegraft_ports::anchor) of
-//! that folder, and can neither read nor write a folder that gets the same path later.
+//! The lock belongs to an open folder, not to a path. So the host reaches its files through the
+//! [anchor](telegraft_ports::anchor) of that folder, and can neither read nor write a folder that gets the same path
+//! later.
 
 use std::{
     fs::{self, File, TryLockError},

@@ -59,9 +59,12 @@ impl FromStr for Id {
     type Err = BadId;
 
     fn from_str(text: &str) -> Result<Self, BadId> {
-        let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = u128::from_str_radix(text, 16).ok().filter(|_| is_id);
-        number.map(Self).ok_or_else(|| BadId(text.to_owned()))
+        // `from_str_radix` alone would also accept a sign, and fewer digits.
+        let is_well_formed = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match u128::from_str_radix(text, 16) {
+            Ok(number) if is_well_formed => Ok(Self(number)),
+            _ => Err(BadId(text.to_owned())),
+        }
     }
 }
 
@@ -202,6 +205,7 @@ impl Identity {
     }
 }
 
+/// Parses the content of the file. Checks the format's version first, so that a newer file gets a clear error.
 fn parse(bytes: &[u8]) -> anyhow::Result<Identity> {
     /// The field that all versions of the format have.
     #[derive(Deserialize)]

@@ -1,5 +1,5 @@
-//! The folders of the log, the directory and the machines. Each may be a link to another disk, or a mount point, and so be missing
-//! or swapped while the rest of the data folder is right.
+//! The folders of the log, the directory and the machines. Each may be a link to another disk, or a mount point, and so
+//! be missing or swapped while the rest of the data folder is right.
 //!
 //! Owns the file `owner`, which such a folder gets: the id of its data folder and that of its host, as JSON.
 
@@ -54,6 +54,7 @@ pub fn open(data_dir: &Path, name: &str, owner: Owner) -> anyhow::Result<PathBuf
     Ok(folder)
 }
 
+/// Creates the subfolder at `path` durably if it is missing, and returns the anchored path that leads to it.
 fn create_and_anchor(data_dir: &Path, path: &Path) -> io::Result<PathBuf> {
     if !path.exists() {
         fs::create_dir(path)?;
@@ -62,12 +63,14 @@ fn create_and_anchor(data_dir: &Path, path: &Path) -> io::Result<PathBuf> {
     Ok(AnchoredFolder::keep(File::open(path)?, path)?.path().to_owned())
 }
 
-/// `None` also if the file is damaged: it is only a safeguard, and is written again.
+/// The owner that is recorded in a subfolder. `None` if the file is missing or damaged: it is only a safeguard, and is
+/// written again.
 fn read_owner(folder: &Path) -> Option<Owner> {
     serde_json::from_slice(&fs::read(folder.join(OWNER_FILE)).ok()?).ok()
 }
 
-/// Records the owner in a subfolder that is [open], if that could be moved without the rest of the data folder.
+/// Records the owner in a subfolder that was [opened](open), if the subfolder is a link or a mount point, and has no
+/// owner yet. An ordinary subfolder needs none, because it cannot be swapped without the rest of the data folder.
 ///
 /// # Errors
 ///

@@ -1,6 +1,6 @@
-//! This host's condition, and what it knows of the others': whether their disks answer and have space, and whether their
-//! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
-//! an entry may get this host's time, and whether this host should lead.
+//! This host's condition, and what it knows of the others': whether their disks answer and have space, and whether
+//! their clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients'
+//! writes, whether an entry may get this host's time, and whether this host should lead.
 
 use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration};
 
@@ -25,66 +25,71 @@ use crate::{
 /// Interval at which the condition is examined.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Change of another host's clock after which the clocks are compared at once, in microseconds. Delays of messages look like
-/// changes.
+/// Change of another host's clock after which the clocks are compared at once, in microseconds. Delays of messages look
+/// like changes.
 const CLOCK_CHANGE_US: u64 = 1_000_000;
 
-/// Examines this host's condition as long as it runs. A disk that hangs holds up only the part that asks it.
+/// Examines this host's condition as long as the host runs. The part that touches the disk is a loop of its own, so
+/// that a disk that hangs does not keep the other part from noticing that.
 pub async fn watch(host: Arc<HostState>) {
     Simulated::announce();
     tokio::join!(watch_disk(&host), watch_the_rest(&host));
 }
 
+/// Measures the free space, and the time of a sync whenever the host's own writes have not shown it lately.
 async fn watch_disk(host: &Arc<HostState>) {
     loop {
         let host = host.clone();
-        let examined = tokio::task::spawn_blocking(move || {
+        let probe = tokio::task::spawn_blocking(move || {
             if host.delays.databases_need_probe() {
                 host.delays.databases_synced(time_databases(&host.settings.data_dir).unwrap_or_default());
             }
             let _wait = overdue::begin(Work::DataFolder);
             examine_space(&host, Simulated::now().free_bytes);
             if host.delays.needs_probe() {
-                // An error is no delay. The next write of the log reports it.
+                // A failed probe counts as a sync without delay. The next write of the log will report the error.
                 host.delays
                     .synced(diagnosis::time_a_sync(&host.settings.data_dir.join(LOG_FOLDER)).unwrap_or_default());
             }
             judge(&host);
         });
-        let _ = examined.await;
+        let _ = probe.await;
         beat::wait(INTERVAL).await;
     }
 }
 
-/// The time of a sync in the folder of the machines, if that may be on another disk than the log.
+/// Measures a sync in the folder of the machines. `None` if that folder is on the log's disk, or cannot be written.
 fn time_databases(data_dir: &Path) -> Option<Duration> {
     let _wait = overdue::begin(Work::DataFolder);
     let folder = data_dir.join(MACHINES_FOLDER);
     let machines = fs::symlink_metadata(&folder).ok()?;
     let log = fs::metadata(data_dir.join(LOG_FOLDER)).ok()?;
-    (machines.is_symlink() || machines.dev() != log.dev()).then(|| diagnosis::time_a_sync(&folder).ok())?
+    let may_be_other_disk = machines.is_symlink() || machines.dev() != log.dev();
+    if may_be_other_disk { diagnosis::time_a_sync(&folder).ok() } else { None }
 }
 
+/// Compares this host's delays with those of its peers, and logs each problem when it begins and when it ends.
 async fn watch_the_rest(host: &HostState) {
-    let mut known = BTreeMap::new();
+    let mut previous_problems = BTreeMap::new();
     loop {
         let peers = host.peers.all();
         let others = peers.values().filter(|peer| peer.connected()).filter_map(|peer| peer.condition().disk_ms);
         let others = others.map(|ms| Duration::from_millis(ms.into())).collect();
         let problems = host.delays.advance(INTERVAL, overdue::advance(INTERVAL), others);
         judge(host);
-        for (_, text) in problems.iter().filter(|(what, _)| !known.contains_key(*what)) {
+        for (_, text) in problems.iter().filter(|(what, _)| !previous_problems.contains_key(*what)) {
             tracing::warn!("{text}");
         }
-        for what in known.into_keys().filter(|what| !problems.contains_key(what)) {
+        for what in previous_problems.into_keys().filter(|what| !problems.contains_key(what)) {
             tracing::info!(what, "a delay has ended");
         }
-        known = problems;
+        previous_problems = problems;
         beat::wait(INTERVAL).await;
     }
 }
 
-/// Decides whether this host should lead.
+/// Decides whether other hosts should lead instead of this one: because its disk is full, its clock is off, or it is
+/// held up.
 fn judge(host: &HostState) {
     compare_clocks(host);
     let clock_off = clock_off(host, host.clock.now_us());
@@ -97,6 +102,7 @@ fn judge(host: &HostState) {
     host.leading.set_unfit(host.space.is_full() || clock_off.is_some() || host.delays.is_held_up());
 }
 
+/// Measures the free disk space, and logs a change of its level. `simulated` replaces the measurement, for tests.
 fn examine_space(host: &HostState, simulated: Option<u64>) {
     let settings = &host.settings.disk;
     let data_dir = &host.settings.data_dir;
@@ -114,7 +120,8 @@ fn examine_space(host: &HostState, simulated: Option<u64>) {
     host.space.set_any_is_full(others_full || host.space.is_full());
 }
 
-/// Compares this host's clock with those of the hosts that are not down: all of them then come to the same result.
+/// Compares this host's clock with those of the hosts that are not down. Each of these hosts compares the same set of
+/// clocks, so all of them find the same median.
 fn compare_clocks(host: &HostState) {
     let peers = host.peers.all();
     let up = peers.values().filter(|peer| host.steady_verdict(peer.address.id) != Verdict::Down);
@@ -128,7 +135,8 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
     all.filter_map(|folder| free_bytes(&folder).ok()).min()
 }
 
-/// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
+/// This host's condition, as it is sent to another host. `pause` announces by how much the next heartbeat to that host
+/// will be later than usual.
 pub fn of(host: &HostState, pause: Duration) -> HostCondition {
     let leading = host.leading.condition();
     HostCondition {
@@ -138,7 +146,8 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
         disk_stalled: host.delays.is_stalled(),
         held_up: host.delays.is_held_up(),
         has_unstarted: host.findings.need_healing(),
-        leads: leading.leads.filter(|_| !host.delays.is_shy()),
+        // Without this count, no other host hands a leadership to this one for the sake of balance.
+        leads: if host.delays.is_shy() { None } else { leading.leads },
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
@@ -149,8 +158,10 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
 /// Takes in what another host says of its condition.
 pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     let clock = host.clock.origin(condition.clock_us);
-    // A host that has just been elected must know the clocks of its voters before its first entry.
-    if peer.heard(condition, clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
+    let previous_clock = peer.heard(condition, clock);
+    // A new or changed clock is compared at once, and not only at the next interval: a host that has just been elected
+    // must know the clocks of its voters before its first entry.
+    if previous_clock.is_none_or(|previous| clock.abs_diff(previous) > CLOCK_CHANGE_US) {
         compare_clocks(host);
     }
 }
@@ -161,11 +172,13 @@ pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
     !(disk_full || disk_stalled || held_up || stopping) && peer.clock().is_none_or(|clock| !is_off(host, clock))
 }
 
+/// Whether a clock differs from the median of all hosts' clocks by more than `clock.max_offset`.
 fn is_off(host: &HostState, clock: Origin) -> bool {
     Duration::from_micros(host.clock.offset_us(clock).unsigned_abs()) > host.settings.clock.max_offset
 }
 
-/// Why this host's clock, which shows `now_us`, gives entries no time, and what to do; `None` if it does.
+/// If this host's clock, which shows `now_us`, is too far from the median to give entries their time: a message that
+/// says so, and what to do. Otherwise `None`.
 pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
     let clock = host.clock.origin(now_us);
     is_off(host, clock).then(|| {
@@ -205,7 +218,8 @@ pub fn lacks_space(host: &HostState, members: impl FnOnce() -> ConfState) -> Opt
     ))
 }
 
-/// The voters with full disks, if the others that can be reached are not a majority. Otherwise empty.
+/// The voters with full disks, if the voters that have room and are not down are no majority. Otherwise empty. In a
+/// joint configuration, both the old and the new voters need such a majority.
 fn full_voters(members: &ConfState, is_full: impl Fn(NodeId) -> bool, is_down: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let lacks_majority = |voters: &&Vec<NodeId>| {
         let with_room = voters.iter().filter(|id| !is_full(**id) && !is_down(**id)).count();

@@ -1,8 +1,8 @@
-//! When this host's copy of the directory was last known to be current. Owns the age up to which calls may rest on it.
+//! When this host's copy of the directory was last known to be current. Owns the age up to which calls may rely on it.
 //!
-//! A confirmation is a linearizable read of the directory: afterwards the copy has every change that was acknowledged before
-//! the read began. Only calls ask for one, so an idle cluster stays idle. They share it, and ask when half of its time is
-//! left, so none waits while they keep coming.
+//! A confirmation is a linearizable read of the directory: afterwards the copy has every change that was acknowledged
+//! before the read began. Only calls ask for a confirmation, so an idle cluster stays idle. All calls share the newest
+//! one, and ask for the next when half of its lifetime is over, so no call has to wait as long as calls keep coming.
 //!
 //! Whatever grants access by the directory needs a [`Confirmed`] or its [`Confirmation`], which only this file makes.
 
@@ -27,7 +27,8 @@ const PATIENCE: Duration = Duration::from_millis(1_500);
 /// The pause after a confirmation has failed. Then the calls that still wait ask again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later one. It is for one decision.
+/// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later state. Use it for
+/// one decision, and do not keep it, because it does not expire by itself.
 pub struct Confirmed {
     state: Arc<State>,
     /// Its confirmation.
@@ -63,7 +64,9 @@ pub struct Confirmations {
     lasts_us: Option<u64>,
     /// When the newest one began, in microseconds of the boot clock; 0 if there was none.
     newest: AtomicU64,
+    /// Wakes [`Self::serve`] when a call needs a new confirmation.
     wanted: Notify,
+    /// Wakes the waiting calls after each attempt at a confirmation, also after one that has failed.
     renewed: Notify,
 }
 
@@ -76,7 +79,8 @@ fn now_us() -> Option<u64> {
 }
 
 impl Confirmations {
-    /// Creates those of a host with this `access.revocation_time`.
+    /// Creates the confirmations of a host with this `access.revocation_time`. If that is zero, calls need no
+    /// confirmation.
     pub fn new(revocation_time: Duration, directory: watch::Receiver<Arc<State>>) -> Self {
         // As for leases, this host's clock may be 10% slow.
         let lasts_us = (!revocation_time.is_zero()).then(|| micros(revocation_time) / 10 * 9);
@@ -90,8 +94,8 @@ impl Confirmations {
         }
     }
 
-    /// Takes a copy for confirmed, however old it is. Only for a host without a cluster, and for the rescue of one whose directory
-    /// is quarantined.
+    /// Creates confirmations that treat the copy of the directory as confirmed, however old it is. Only for a host
+    /// without a cluster, and for the rescue of a host whose directory is quarantined.
     pub fn waived(directory: watch::Receiver<Arc<State>>) -> Self {
         Self { is_waived: true, ..Self::new(Duration::ZERO, directory) }
     }
@@ -101,19 +105,20 @@ impl Confirmations {
         Confirmation::vouch(self.newest.load(SeqCst))
     }
 
+    /// The current state of the directory, with the confirmation `by`, which the caller must have read beforehand.
     fn covered_by(&self, by: Confirmation) -> Confirmed {
         let state = self.directory.borrow().clone();
         let (access, rules) = state.granting(by);
         Confirmed { state, by, access, rules }
     }
 
-    /// The directory, if its newest confirmation lasts.
+    /// The directory, if its newest confirmation is still valid. Does not wait.
     pub fn lasting(&self) -> Option<Confirmed> {
         let newest = self.newest();
         self.lasts(newest).then(|| self.covered_by(newest))
     }
 
-    /// The directory, after a new confirmation if the newest one has ended. Fails if no majority gives that soon.
+    /// The directory, after a new confirmation if the newest one has expired. Fails if no majority confirms it in time.
     pub async fn recent(&self) -> Result<Confirmed, Refusal> {
         match self.lasting() {
             Some(confirmed) => Ok(confirmed),
@@ -121,12 +126,13 @@ impl Confirmations {
         }
     }
 
-    /// Whether there has been any since this host's start.
+    /// Whether there has been any confirmation since this host's start.
     pub fn has_any(&self) -> bool {
         self.newest().began_us() != 0
     }
 
-    /// Whether a call may still rest on a state that `confirmed` covers. Asks for the next confirmation in time.
+    /// Whether a call may still rely on a state that `confirmed` covers. If so, and the newest confirmation has reached
+    /// half of its lifetime, also asks for the next one in the background.
     pub fn lasts(&self, confirmed: Confirmation) -> bool {
         self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))
     }
@@ -134,25 +140,27 @@ impl Confirmations {
     fn lasts_at(&self, confirmed: Confirmation, now_us: u64) -> bool {
         let Some(lasts_us) = self.lasts_us else { return true };
         let began_us = confirmed.began_us();
-        let lasts = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
-        if lasts && now_us.saturating_sub(self.newest().began_us()) >= lasts_us / 2 {
+        let is_valid = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
+        if is_valid && now_us.saturating_sub(self.newest().began_us()) >= lasts_us / 2 {
             self.wanted.notify_one();
         }
-        lasts
+        is_valid
     }
 
-    /// Waits until the copy has every change that was acknowledged before this call. Returns `None` if no majority confirms
-    /// that soon.
+    /// Waits until the copy has every change that was acknowledged before this call. Returns `None` if no majority
+    /// confirms that soon.
     pub async fn confirm(&self) -> Option<Confirmed> {
         if self.is_waived {
             return self.lasting();
         }
-        let asked_us = now_us()?;
+        let requested_at_us = now_us()?;
         let renewed = async {
             loop {
                 let renewed = self.renewed.notified();
                 let newest = self.newest();
-                if newest.began_us() >= asked_us.max(1) {
+                // Only a read that began after this call is certain to include all changes that were acknowledged
+                // before it.
+                if newest.began_us() >= requested_at_us.max(1) {
                     return self.covered_by(newest);
                 }
                 self.wanted.notify_one();
@@ -162,7 +170,8 @@ impl Confirmations {
         tokio::time::timeout(PATIENCE, renewed).await.ok()
     }
 
-    /// Confirms whenever a call asks for it. `read` makes the linearizable read before a deadline, and says whether it has.
+    /// Makes a confirmation whenever a call asks for one. Never ends. `read` makes a linearizable read of the directory
+    /// before the given deadline, and returns whether it has succeeded.
     pub async fn serve<F: Future<Output = bool>>(&self, read: impl Fn(Instant) -> F) {
         loop {
             self.wanted.notified().await;

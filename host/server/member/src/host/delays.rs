@@ -1,5 +1,5 @@
-//! What holds this host up: waits that are overdue, a slow disk, and links that carry no entries. Owns when other hosts would
-//! lead better, and the texts about it. Uses neither a clock nor the disk.
+//! What holds this host up: waits that are overdue, a slow disk, and links that carry no entries. Owns when other hosts
+//! would lead better, and the texts about it. Uses neither a clock nor the disk.
 //!
 //! A disk is judged against those of the other hosts. If all are slow, another leader would gain nothing.
 
@@ -14,19 +14,22 @@ use telegraft_ports::overdue::Work;
 
 /// Number of syncs in a row that make a disk slow. Healthy disks have single slow ones.
 const SYNCS: usize = 3;
-/// The time of a sync below which no disk is slow, and how many times that of the other hosts it must take.
+/// A disk whose syncs take less than this is never slow.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
+/// A disk is slow if its syncs take this many times the median of the other hosts' disks.
 const SLOW_FACTOR: u32 = 10;
-/// The same factor for a wait that is overdue.
+/// An overdue wait for the disk holds the host up if it has lasted this many times that median.
 const STALL_FACTOR: u32 = 4;
-/// Time without a sync after which the disk is tried.
+/// Time without a sync after which the disk is probed.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// How long the links count as blocked. Only a leader can find out whether they still are.
 const BLOCKED_FOR: Duration = Duration::from_secs(15);
-/// How long a host asks for no leaderships after it was held up. This doubles each time, so often at most, and begins anew after
-/// [`FORGOTTEN_AFTER`].
+/// After a host was held up, it asks for no leaderships during a cooldown. The cooldown is this time, doubled for each
+/// time that the host was held up lately: 30 seconds after the first time.
 const SHY_FOR: Duration = Duration::from_secs(15);
+/// Maximum number of doublings of the cooldown.
 const DOUBLINGS_MAX: u32 = 6;
+/// Time without being held up after which the cooldown is back at its shortest.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
 
 const MANUAL: &str = "docs/operating/healing.md";
@@ -35,27 +38,40 @@ const MANUAL: &str = "docs/operating/healing.md";
 #[derive(Default)]
 pub struct Delays {
     seen: Mutex<Seen>,
-    /// Calls ask for this.
+    /// Whether a wait for the disk is overdue. It is kept outside of the lock, because clients' calls read it.
     is_stalled: AtomicBool,
 }
 
 #[derive(Default)]
 struct Seen {
-    /// The times of the newest syncs, and the time since the last one.
+    /// Durations of the newest syncs on the log's disk, the newest first.
     syncs: [Duration; SYNCS],
+    /// Time since the last of these syncs.
     since_sync: Duration,
-    /// The same for the disk of the databases. The times are zero if it is that of the log.
+    /// Durations of the newest syncs on the disk of the databases. They are zero if that is the log's disk.
     database_syncs: [Duration; SYNCS],
     since_database_sync: Duration,
     /// The age of the oldest wait of each kind.
     waits: BTreeMap<Work, Duration>,
-    /// The disk that is far slower than those of the other hosts, and the times of a sync here and there.
-    slow: Option<(&'static str, Duration, Duration)>,
+    /// Set while a disk is far slower than those of the other hosts.
+    slow: Option<SlowDisk>,
+    /// How much longer the links to the other hosts count as blocked.
     blocked_left: Duration,
     is_held_up: bool,
     /// How often the host was held up lately, and the time since it last was.
     times_held_up: u32,
     since_held_up: Duration,
+}
+
+/// A disk of this host that is far slower than those of the other hosts.
+#[derive(Clone, Copy)]
+struct SlowDisk {
+    /// The disk's name in messages.
+    name: &'static str,
+    /// The time of a sync on this disk.
+    own_time: Duration,
+    /// The median of the other hosts' disk times.
+    others_time: Duration,
 }
 
 impl Seen {
@@ -65,30 +81,33 @@ impl Seen {
         if databases > log { (databases, "the disk of the folder `machines`") } else { (log, "the disk") }
     }
 
+    /// The waits that have exceeded their limits, with their ages.
     fn overdue(&self) -> impl Iterator<Item = (Work, Duration)> {
         self.waits.iter().map(|(work, age)| (*work, *age)).filter(|(work, age)| *age >= work.limit())
     }
 
+    /// An overdue wait for the disk, with its age.
     fn stall(&self) -> Option<(Work, Duration)> {
         self.overdue().find(|(work, _)| work.is_of_disk())
     }
 
     /// The problems, by their labels.
     fn problems(&self) -> BTreeMap<&'static str, String> {
-        let slow = self.slow.map(|(disk, own, others)| {
-            let own = own.as_millis();
-            let others = others.as_millis();
+        let slow = self.slow.map(|SlowDisk { name: disk, own_time, others_time }| {
+            let own = own_time.as_millis();
+            let others = others_time.as_millis();
             ("slow_disk", format!("{disk} is slow: a sync takes {own} ms, and {others} ms on the other hosts, which lead instead. Check the disk; see {MANUAL}"))
         });
         let blocked = (!self.blocked_left.is_zero()).then(|| {
             ("links", format!("this host's entries did not reach the other hosts, which lead instead. Check its network, also for the loss of large packets; see {MANUAL}"))
         });
-        self.overdue().map(|wait| (wait.0.label(), describe(wait))).chain(slow).chain(blocked).collect()
+        self.overdue().map(|(work, _)| (work.label(), describe(work))).chain(slow).chain(blocked).collect()
     }
 }
 
-/// Names the limit and not the age, so that all machines of a host report the same text.
-fn describe((work, _): (Work, Duration)) -> String {
+/// Describes an overdue wait. The text names the limit and not the wait's age, so that all machines of a host report
+/// the same text.
+fn describe(work: Work) -> String {
     let name = work.name();
     let seconds = work.limit().as_secs();
     if work.is_of_disk() {
@@ -103,26 +122,32 @@ fn describe((work, _): (Work, Duration)) -> String {
 impl Delays {
     /// Records the time of a sync.
     pub fn synced(&self, time: Duration) {
-        let mut seen = self.seen.lock();
-        seen.syncs.rotate_right(1);
-        (seen.syncs[0], seen.since_sync) = (time, Duration::ZERO);
+        let mut observations = self.seen.lock();
+        observations.syncs.rotate_right(1);
+        observations.syncs[0] = time;
+        observations.since_sync = Duration::ZERO;
     }
 
-    /// Whether the disk should be tried, because the log says nothing about it.
+    /// Whether the log's disk should be probed, because the log has not synced for a while. After a slow sync the next
+    /// probe comes ten times as soon.
     pub fn needs_probe(&self) -> bool {
-        let seen = self.seen.lock();
-        seen.since_sync >= if seen.syncs[0] >= SLOW_SYNC { PROBE_AFTER / 10 } else { PROBE_AFTER }
+        let observations = self.seen.lock();
+        observations.since_sync >= if observations.syncs[0] >= SLOW_SYNC { PROBE_AFTER / 10 } else { PROBE_AFTER }
     }
 
     /// Records the time of a sync on the disk of the databases.
     pub fn databases_synced(&self, time: Duration) {
-        let mut seen = self.seen.lock();
-        seen.database_syncs.rotate_right(1);
-        (seen.database_syncs[0], seen.since_database_sync) = (time, Duration::ZERO);
+        let mut observations = self.seen.lock();
+        observations.database_syncs.rotate_right(1);
+        observations.database_syncs[0] = time;
+        observations.since_database_sync = Duration::ZERO;
     }
 
-    /// Whether that disk should be tried. The databases' own syncs say little, because their sizes vary. The pace is steady, so that
-    /// one checkpoint makes no disk slow, and the other hosts have tried theirs before this one is judged.
+    /// Whether the disk of the databases should be probed. The databases' own syncs say little, because their sizes
+    /// vary.
+    ///
+    /// Unlike for the log, a slow probe does not hasten the next one. So a single WAL checkpoint cannot make several
+    /// probes in a row slow, and the other hosts have probed their disks before this one is compared with them.
     pub fn databases_need_probe(&self) -> bool {
         self.seen.lock().since_database_sync >= PROBE_AFTER
     }
@@ -132,7 +157,9 @@ impl Delays {
         self.seen.lock().blocked_left = BLOCKED_FOR;
     }
 
-    /// Lets `time` pass, with the present `waits` and the [disk times](Self::disk_time) of the `others`. Returns the problems.
+    /// Lets `time` pass, and decides whether this host is held up. `waits` has the age of the oldest present wait of
+    /// each kind, and `others` the [disk times](Self::disk_time) of the other hosts. Returns the
+    /// [problems](Self::problems).
     pub fn advance(
         &self,
         time: Duration,
@@ -140,33 +167,39 @@ impl Delays {
         mut others: Vec<Duration>,
     ) -> BTreeMap<&'static str, String> {
         others.sort_unstable();
-        let usual = others.get(others.len().saturating_sub(1) / 2).copied();
-        let seen = &mut *self.seen.lock();
-        let (own, disk) = seen.sync_time();
-        seen.slow = usual.filter(|usual| own >= SLOW_SYNC.max(*usual * SLOW_FACTOR)).map(|usual| (disk, own, usual));
-        seen.waits = waits;
-        seen.since_sync += time;
-        seen.since_database_sync += time;
-        seen.blocked_left = seen.blocked_left.saturating_sub(time);
-        let stall = seen.stall();
+        let others_median = others.get(others.len().saturating_sub(1) / 2).copied();
+        let observations = &mut *self.seen.lock();
+        let (own_time, name) = observations.sync_time();
+        observations.slow = match others_median {
+            Some(others_time) if own_time >= SLOW_SYNC.max(others_time * SLOW_FACTOR) => {
+                Some(SlowDisk { name, own_time, others_time })
+            }
+            _ => None,
+        };
+        observations.waits = waits;
+        observations.since_sync += time;
+        observations.since_database_sync += time;
+        observations.blocked_left = observations.blocked_left.saturating_sub(time);
+        let stall = observations.stall();
         self.is_stalled.store(stall.is_some(), Relaxed);
-        let stalls_alone = stall.is_some_and(|(_, age)| age > usual.unwrap_or_default() * STALL_FACTOR);
-        let is_held_up = stalls_alone || seen.slow.is_some() || !seen.blocked_left.is_zero();
-        seen.since_held_up = if is_held_up { Duration::ZERO } else { seen.since_held_up + time };
-        if is_held_up && !seen.is_held_up {
-            seen.times_held_up = DOUBLINGS_MAX.min(seen.times_held_up + 1);
-        } else if seen.since_held_up >= FORGOTTEN_AFTER {
-            seen.times_held_up = 0;
+        // If the other hosts' disks stall too, none of them would lead better.
+        let stalls_alone = stall.is_some_and(|(_, age)| age > others_median.unwrap_or_default() * STALL_FACTOR);
+        let is_held_up = stalls_alone || observations.slow.is_some() || !observations.blocked_left.is_zero();
+        observations.since_held_up = if is_held_up { Duration::ZERO } else { observations.since_held_up + time };
+        if is_held_up && !observations.is_held_up {
+            observations.times_held_up = DOUBLINGS_MAX.min(observations.times_held_up + 1);
+        } else if observations.since_held_up >= FORGOTTEN_AFTER {
+            observations.times_held_up = 0;
         }
-        seen.is_held_up = is_held_up;
-        seen.problems()
+        observations.is_held_up = is_held_up;
+        observations.problems()
     }
 
     /// The longest of the recent and present waits for the disk.
     pub fn disk_time(&self) -> Duration {
-        let seen = self.seen.lock();
-        let present = seen.waits.iter().filter(|(work, _)| work.is_of_disk()).map(|(_, age)| *age);
-        present.chain(seen.syncs).chain(seen.database_syncs).max().unwrap_or_default()
+        let observations = self.seen.lock();
+        let present = observations.waits.iter().filter(|(work, _)| work.is_of_disk()).map(|(_, age)| *age);
+        present.chain(observations.syncs).chain(observations.database_syncs).max().unwrap_or_default()
     }
 
     /// Whether a wait for the disk is overdue.
@@ -174,9 +207,12 @@ impl Delays {
         self.is_stalled.load(Relaxed)
     }
 
-    /// Describes that wait.
+    /// Describes the overdue wait for the disk. `None` if there is none.
     pub fn stall(&self) -> Option<String> {
-        self.is_stalled().then(|| self.seen.lock().stall().map(describe))?
+        if !self.is_stalled() {
+            return None;
+        }
+        self.seen.lock().stall().map(|(work, _)| describe(work))
     }
 
     /// Whether other hosts would lead better.
@@ -191,8 +227,8 @@ impl Delays {
 
     /// Whether this host was held up so recently that it should not get leaderships only to spread them.
     pub fn is_shy(&self) -> bool {
-        let seen = self.seen.lock();
-        seen.times_held_up > 0 && seen.since_held_up < SHY_FOR * (1 << seen.times_held_up)
+        let observations = self.seen.lock();
+        observations.times_held_up > 0 && observations.since_held_up < SHY_FOR * (1 << observations.times_held_up)
     }
 
     /// What is overdue or slow, and what to do, by its [label](Self::labels).

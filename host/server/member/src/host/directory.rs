@@ -7,14 +7,14 @@ use tokio::sync::watch;
 
 /// The newest state of the directory.
 ///
-/// It hands out the state, never a guard of its lock. A thread that took that lock twice would wait forever if the state was
-/// to be replaced in between, and an I/O thread that waits stops the whole host.
+/// It hands out the state, never a guard of its lock. A thread that took that lock twice would wait forever if the
+/// state was to be replaced in between, and an I/O thread that waits stops the whole host.
 #[derive(Default)]
 pub struct DirectoryCopy {
     state: watch::Sender<Arc<State>>,
     /// The state's version of settings, and its feature level.
     settings: watch::Sender<(u64, u32)>,
-    /// Its number of removed hosts.
+    /// The number of removed hosts in the state.
     removed: watch::Sender<usize>,
 }
 
@@ -39,7 +39,7 @@ impl DirectoryCopy {
         self.removed.subscribe()
     }
 
-    /// Waits until the state is as `wanted`. Returns whether it is at the deadline.
+    /// Waits until `wanted` is true of the state. Returns `false` if the deadline passes first.
     pub async fn until(&self, deadline: Instant, wanted: impl Fn(&State) -> bool) -> bool {
         let mut states = self.subscribe();
         tokio::time::timeout_at(deadline.into(), states.wait_for(|state| wanted(state))).await.is_ok()

@@ -1,5 +1,5 @@
-//! The replicas and hosts that this host has seen failing. Healing finds them and publishes them here, so that the host's condition
-//! can tell the directory's leader when a survey is worth taking.
+//! The replicas and hosts that this host has seen failing. Healing finds them and publishes them here, so that the
+//! host's condition can tell the directory's leader when a survey is worth taking.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

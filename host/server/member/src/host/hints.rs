@@ -1,6 +1,6 @@
-//! What the answers to forwarded calls have told of the machines that have no replica here: who leads them, which replicas have
-//! failed, and which methods are reads. Also whether one of this host's own replicas is halted. A hint that is missing or outdated
-//! only costs a hop or an attempt.
+//! What the answers to forwarded calls have told of the machines that have no replica here: who leads them, which
+//! replicas have failed, and which methods are reads. Also whether one of this host's own replicas is halted. A hint
+//! that is missing or outdated only costs a hop or an attempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +12,9 @@ use telegraft_directory::{State, first_leader};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
 
-/// Number of reads at which all are forgotten, and the length of a path, in bytes, above which it is not remembered.
+/// Number of remembered read methods at which all of them are forgotten.
 const READS_MAX: usize = 4_096;
+/// Maximum length of the path of a method that is remembered, in bytes.
 const PATH_BYTES_MAX: usize = 256;
 /// How long a replica is avoided after a failure. Then one call finds out whether it works again.
 const FAILURE_MEMORY: Duration = Duration::from_secs(30);
@@ -57,6 +58,7 @@ pub struct Hints {
     /// By group.
     leaders: Mutex<BTreeMap<u64, NotedLeader>>,
     failures: Mutex<Failures>,
+    /// The paths of the methods that have turned out to be reads.
     reads: Mutex<BTreeSet<String>>,
     own_halt_noted_at: Mutex<Option<Instant>>,
 }
@@ -71,11 +73,12 @@ impl Hints {
         }
     }
 
-    /// The host that probably leads a machine: the last one that was named, or else its first leader. `None` if that host has
-    /// failed a call since. If it still leads, the next answer of another replica names it again.
+    /// The host that probably leads a machine: the last one that was named, or else its first leader. `None` if that
+    /// host has failed a call since. If it still leads, the next answer of another replica names it again.
     pub fn leader(&self, record: &MachineRecord) -> Option<NodeId> {
         let named = self.leaders.lock().get(&record.group).copied();
         let id = named.map(|named| named.id).or_else(|| first_leader(&record.first_voters, record.group))?;
+        // `None` is less than any time, so every recent failure counts against a first leader that was never named.
         let has_failed_since = self.failed_at(record.group, id) > named.map(|named| named.noted_at);
         (record.voters.contains(&id) && !has_failed_since).then_some(id)
     }

@@ -33,7 +33,7 @@ pub enum Phase {
 
 /// This host as a leader.
 pub struct Leading {
-    /// As of a moment ago.
+    /// What this host led when that was last counted.
     led: Mutex<Led>,
     phase: watch::Sender<Phase>,
     /// Whether other hosts should lead instead of this one.

@@ -1,5 +1,5 @@
-//! Processes that have lately called this host, and are no members: hosts that wait to be admitted, and duplicates of members.
-//! Owns how long they are remembered, for `telegraft status`.
+//! Processes that have lately called this host, and are no members: hosts that wait to be admitted, and duplicates of
+//! members. Owns how long they are remembered, for `telegraft status`.
 
 use std::{
     collections::BTreeMap,
@@ -24,11 +24,12 @@ const DUPLICATE_LASTS: Duration = Duration::from_secs(600);
 /// The processes that are no members.
 #[derive(Default)]
 pub struct Outsiders {
-    /// By the id of the data folder and the client address.
+    /// Hosts that ask to be admitted, by the id of their data folder and their client address.
     applicants: Callers<(String, String)>,
-    /// Callers with the id of a member that is connected from elsewhere, by that id and their peer address. It may have moved.
+    /// Callers that use the id of a member which is connected from another address, by that id and their own peer
+    /// address. Such a *rival* may be a duplicate, or the member itself after it has moved.
     rivals: Callers<(NodeId, String)>,
-    /// Those that have run at the same time as the member.
+    /// Rivals that have certainly run at the same time as the member.
     duplicates: Callers<(NodeId, String)>,
     /// The address of the original, once another host has refused this process as a duplicate.
     original: watch::Sender<Option<String>>,
@@ -49,13 +50,14 @@ impl Outsiders {
         all.filter(|((folder_id, _), _)| is_new(folder_id)).map(|((_, address), _)| address).collect()
     }
 
-    /// Records the call of a process with the id of a member that is connected from another address. Returns for how long it
-    /// has been calling.
+    /// Records the call of a process with the id of a member that is connected from another address. Returns for how
+    /// long it has been calling.
     pub fn rivals(&self, id: NodeId, address: &str) -> Duration {
         self.rivals.note((id, address.to_owned()), RIVAL_LASTS)
     }
 
-    /// Records that the process at `address` is a duplicate of the member at `original`. Returns the refusal that keeps it out.
+    /// Records that the process at `address` is a duplicate of the member at `original`. Returns the refusal that keeps
+    /// it out.
     pub fn refuse_duplicate(&self, id: NodeId, address: &str, original: &str) -> Refusal {
         self.duplicates.note((id, address.to_owned()), DUPLICATE_LASTS);
         let message = format!("host {id} runs at {original}, so this process is a duplicate: stop it");
@@ -96,26 +98,34 @@ impl Outsiders {
     }
 }
 
-/// Callers, with the times of their first and their last call.
+/// The processes of one kind that have called lately.
 #[derive(Default)]
-struct Callers<K>(Mutex<BTreeMap<K, (Instant, Instant)>>);
+struct Callers<K>(Mutex<BTreeMap<K, CallTimes>>);
+
+/// When a process has called for the first and for the last time.
+#[derive(Clone, Copy)]
+struct CallTimes {
+    first: Instant,
+    last: Instant,
+}
 
 impl<K: Clone + Ord> Callers<K> {
-    /// Records a call. Returns for how long that caller has been calling, without a pause as long as `lasts`.
-    fn note(&self, caller: K, lasts: Duration) -> Duration {
+    /// Records a call, and forgets the callers that have been silent for `ttl`. Returns for how long this caller has
+    /// been calling without such a silence.
+    fn note(&self, caller: K, ttl: Duration) -> Duration {
         let mut all = self.0.lock();
         let now = Instant::now();
-        all.retain(|_, (_, last)| now - *last < lasts);
-        let first = all.remove(&caller).map_or(now, |(first, _)| first);
+        all.retain(|_, times| now - times.last < ttl);
+        let first = all.remove(&caller).map_or(now, |times| times.first);
         if all.len() < REMEMBERED_MAX {
-            all.insert(caller, (first, now));
+            all.insert(caller, CallTimes { first, last: now });
         }
         now - first
     }
 
-    /// Those that have called within this time, with the time since.
-    fn within(&self, lasts: Duration) -> Vec<(K, Duration)> {
+    /// The callers whose last call is less than `ttl` ago, with the time since that call.
+    fn within(&self, ttl: Duration) -> Vec<(K, Duration)> {
         let all = self.0.lock();
-        all.iter().map(|(caller, (_, last))| (caller.clone(), last.elapsed())).filter(|(_, ago)| *ago < lasts).collect()
+        all.iter().map(|(caller, times)| (caller.clone(), times.last.elapsed())).filter(|(_, ago)| *ago < ttl).collect()
     }
 }

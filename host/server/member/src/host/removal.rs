@@ -4,7 +4,8 @@ use super::state::HostState;
 use crate::folder::advice::{RUNBOOK, replace_command};
 
 impl HostState {
-    /// Says that this host was removed from its cluster, and what to do; `None` unless another host has refused it for that.
+    /// Says that this host was removed from its cluster, and what to do; `None` unless another host has refused it for
+    /// that.
     pub fn removal(&self) -> Option<String> {
         let witness = self.outsiders.removal_witness()?;
         Some(format!(

@@ -145,9 +145,12 @@ impl HostState {
         number_of(&self.origin(group))
     }
 
-    /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
+    /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know
+    /// them.
     pub fn unknown_machine(&self, name: &str) -> Refusal {
-        if let Some(rule) = bad_name(name).filter(|_| !name.is_empty()) {
+        if !name.is_empty()
+            && let Some(rule) = bad_name(name)
+        {
             return Refusal::bad_call(rule);
         }
         let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
@@ -198,24 +201,30 @@ impl HostState {
         liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
-    /// The hosts that a new machine should avoid: those that could not store its writes or are held up, and those that are low on
-    /// disk space if enough others, and one of their zone, are not.
+    /// The hosts that a new machine should avoid.
+    ///
+    /// A host is always avoided if it is suspect or down, stalled, held up, or out of disk space. A host that is only
+    /// low on disk space is avoided if there are enough good hosts for a machine's replicas, and one of them is in the
+    /// same zone.
     pub fn suspects(&self) -> Vec<NodeId> {
         let directory = self.directory.current();
-        let is_unable = |id| {
+        let is_unusable = |id| {
             self.verdict(id) >= Verdict::Suspect
                 || self.is_stalled(id)
                 || self.is_held_up(id)
                 || self.space_of(id) >= Level::Full
         };
         let (good, mut others): (Vec<_>, Vec<_>) =
-            directory.active().partition(|host| !is_unable(host.id) && self.space_of(host.id) == Level::Enough);
-        let has_choice = good.len() >= REPLICAS_DEFAULT as usize;
-        others.retain(|host| is_unable(host.id) || has_choice && good.iter().any(|other| other.zone == host.zone));
+            directory.active().partition(|host| !is_unusable(host.id) && self.space_of(host.id) == Level::Enough);
+        let has_enough_good_hosts = good.len() >= REPLICAS_DEFAULT as usize;
+        others.retain(|host| {
+            is_unusable(host.id) || has_enough_good_hosts && good.iter().any(|other| other.zone == host.zone)
+        });
         others.iter().map(|host| host.id).collect()
     }
 
-    /// Like [`Self::verdict`], but a host that may only be reconnecting is late. For conditions that must not flicker.
+    /// Like [`Self::verdict`], but a host that has been down so briefly that it may only be reconnecting counts as
+    /// late. For conditions that must not flicker.
     pub fn steady_verdict(&self, id: NodeId) -> Verdict {
         let may_reconnect = self.peer(id).is_some_and(|peer| peer.liveness().may_reconnect(Instant::now()));
         if may_reconnect { Verdict::Late } else { self.verdict(id) }
@@ -253,10 +262,12 @@ impl HostState {
         self.is_down(id) || self.is_stalled(id)
     }
 
-    /// How much disk space a host has. Of other hosts, nothing below [`Level::Full`] is known.
+    /// How much disk space a host has. Other hosts do not report [`Level::Reserve`], which counts as [`Level::Full`].
     pub fn space_of(&self, id: NodeId) -> Level {
+        if id == self.id() {
+            return self.space.level();
+        }
         match self.peer(id).map(|peer| peer.condition()) {
-            _ if id == self.id() => self.space.level(),
             Some(condition) if condition.disk_full => Level::Full,
             Some(condition) if condition.disk_low => Level::Low,
             _ => Level::Enough,

@@ -13,12 +13,12 @@ const PER_FRAME_MAX: usize = 128;
 pub struct WaitingDigests(Mutex<BTreeMap<u64, GroupDigest>>);
 
 impl WaitingDigests {
-    /// Adds a digest, in the place of an earlier one of its group.
+    /// Adds a digest, which replaces a waiting one of the same group.
     pub fn add(&self, digest: GroupDigest) {
         self.0.lock().insert(digest.group, digest);
     }
 
-    /// Takes those for one frame.
+    /// Takes as many digests as one frame may carry.
     pub fn take(&self) -> Vec<GroupDigest> {
         let mut waiting = self.0.lock();
         std::iter::from_fn(|| waiting.pop_first()).take(PER_FRAME_MAX).map(|(_, digest)| digest).collect()

@@ -12,14 +12,23 @@ use super::outboxes::Outgoing;
 
 /// How long empty appends wait for other messages. The runtime's timers may add a millisecond.
 pub const HOLD: Duration = Duration::from_millis(1);
-/// Size of an append's entries from which it is not sent twice in a short time, in bytes; and that time.
+/// Size of an append's entries, in bytes, from which the append is not sent twice within [`REPEATED_AFTER`].
 const LARGE_BYTES: usize = 64 << 10;
+/// Time after which a large append may be sent again.
 const REPEATED_AFTER: Duration = Duration::from_millis(500);
 
-/// The large appends that a stream has carried lately. A leader repeats its probe whenever a heartbeat is answered, and heartbeats
-/// overtake appends: on a slow link, the copies would pile up.
+/// The large appends that a stream has carried lately. A leader repeats its probe whenever a heartbeat is answered, and
+/// heartbeats overtake appends: on a slow link, the copies would pile up.
 #[derive(Default)]
-pub struct Carried(Vec<((u64, Term, Index), Instant)>);
+pub struct Carried(Vec<(AppendPosition, Instant)>);
+
+/// Where an append begins. Two large appends with the same position count as copies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct AppendPosition {
+    group: u64,
+    term: Term,
+    index: Index,
+}
 
 impl Carried {
     /// Removes the large appends that begin where a recent one did, and records the others.
@@ -28,11 +37,13 @@ impl Carried {
             if message.entries.iter().map(|entry| entry.data.len()).sum::<usize>() < LARGE_BYTES {
                 return true;
             }
-            let place = (*group, message.term, message.index);
+            let position = AppendPosition { group: *group, term: message.term, index: message.index };
             let now = Instant::now();
-            self.0.retain(|(_, at)| now - *at < REPEATED_AFTER);
-            let is_new = self.0.iter().all(|(known, _)| *known != place);
-            self.0.extend(is_new.then_some((place, now)));
+            self.0.retain(|(_, sent_at)| now - *sent_at < REPEATED_AFTER);
+            let is_new = self.0.iter().all(|(known, _)| *known != position);
+            if is_new {
+                self.0.push((position, now));
+            }
             is_new
         });
     }
@@ -54,7 +65,7 @@ pub fn drop_repeated(messages: &mut Vec<Outgoing>) {
             && next.kind == MessageKind::Append
             && (*group, next.term, next.index) == (*earlier_group, earlier.term, earlier.index);
         if repeats {
-            // `dedup_by` keeps the earlier place.
+            // `dedup_by` keeps the earlier element and drops the later one, so the two must change places.
             std::mem::swap(next, earlier);
         }
         repeats

@@ -1,8 +1,8 @@
-//! When a host tells another one that it is up. After a while without Raft messages for that host, it does so less often, because
-//! heartbeats are most of what an idle host does. Each of them then announces the pause that follows.
+//! When a host tells another one that it is up. After a while without Raft messages for that host, it does so less
+//! often, because heartbeats are most of what an idle host does. Each of them then announces the pause that follows.
 //!
-//! A *partner* is a host to which this one has ever sent a Raft message, so each leader and its followers are partners. No group
-//! depends on a quick verdict between other hosts, which are *strangers*. Their pauses grow with the cluster.
+//! A *partner* is a host to which this one has ever sent a Raft message, so each leader and its followers are partners.
+//! No group depends on a quick verdict between other hosts, which are *strangers*. Their pauses grow with the cluster.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ const IDLE_AFTER: u32 = 20;
 /// Number of peers for each [`IDLE_HEARTBEAT`] of a stranger's interval.
 const PEERS_PER_IDLE_HEARTBEAT: usize = 3;
 
-/// The interval of the heartbeats to a stranger, on a host with so many `peers`. All its strangers together get about as many
-/// as three idle partners.
+/// The interval of the heartbeats to a stranger, on a host with so many `peers`. All its strangers together get about
+/// as many as three idle partners.
 pub fn for_strangers(peers: usize) -> Duration {
     let factor = u32::try_from(peers / PEERS_PER_IDLE_HEARTBEAT).unwrap_or(u32::MAX);
     (IDLE_HEARTBEAT * factor).clamp(IDLE_HEARTBEAT, PAUSE_MAX)
@@ -27,8 +27,9 @@ pub fn for_strangers(peers: usize) -> Duration {
 /// The heartbeats of one stream.
 pub struct Heartbeats {
     timer: Interval,
+    /// Number of ticks of the timer since Raft messages were last sent.
     since_messages: u32,
-    /// What is left of the announced interval when the timer ends.
+    /// What will be left of the announced interval at the timer's next tick.
     left: Duration,
 }
 
@@ -47,10 +48,9 @@ impl Heartbeats {
         loop {
             self.timer.tick().await;
             self.since_messages = self.since_messages.saturating_add(1);
-            let idle = (self.since_messages >= IDLE_AFTER)
-                .then(&idle)
-                .filter(|idle| *idle > self.timer.period())
-                .unwrap_or_default();
+            // Zero means that the stream is not idle, and sends a heartbeat at each tick.
+            let allowed = if self.since_messages >= IDLE_AFTER { idle() } else { Duration::ZERO };
+            let idle = if allowed > self.timer.period() { allowed } else { Duration::ZERO };
             if !idle.is_zero() {
                 self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
             }
@@ -60,10 +60,13 @@ impl Heartbeats {
         }
     }
 
-    /// Whether a heartbeat is sent at this end of the timer: its interval is over, or the peer allows less than is left of it.
+    /// Advances by one tick of the timer, and returns whether a heartbeat is sent at this tick. That is so if the
+    /// announced interval is over, or if the interval `idle` that the peer allows now is no longer than what is left of
+    /// it.
     fn is_due(&mut self, idle: Duration) -> bool {
         let is_due = self.left.is_zero() || self.left >= idle;
-        self.left = if is_due { idle } else { self.left }.saturating_sub(IDLE_HEARTBEAT);
+        let remaining = if is_due { idle } else { self.left };
+        self.left = remaining.saturating_sub(IDLE_HEARTBEAT);
         is_due
     }
 
@@ -116,7 +119,16 @@ mod tests {
     async fn a_stranger_gets_few_heartbeats_and_each_within_its_announced_pause() {
         assert_eq!([2, 5, 6, 29, 63].map(|peers| for_strangers(peers).as_millis()), [500, 500, 1_000, 3_500, 3_500]);
         let mut heartbeats = Heartbeats::new(Duration::from_millis(50));
-        let mut sent = |idle, beats| (0..beats).filter(|_| heartbeats.is_due(idle)).collect::<Vec<_>>();
+        // The numbers of the ticks at which a heartbeat is sent.
+        let mut sent = |idle, ticks| {
+            let mut due_ticks = Vec::new();
+            for tick in 0..ticks {
+                if heartbeats.is_due(idle) {
+                    due_ticks.push(tick);
+                }
+            }
+            due_ticks
+        };
         assert_eq!(sent(PAUSE_MAX, 16), [0, 7, 14]);
         // It has become a partner, or must hear of a stretch.
         assert_eq!(sent(IDLE_HEARTBEAT, 3), [0, 1, 2]);

@@ -1,5 +1,5 @@
-//! The other hosts, and the queues of messages to them. Owns what follows from all of them together: whether they shut this host
-//! out, and how long ticks are. `roster` decides who is on the list.
+//! The other hosts, and the queues of messages to them. Owns what follows from all of them together: whether they shut
+//! this host out, and how long ticks are. `roster` decides who is on the list.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +37,12 @@ struct List {
 
 impl Default for Peers {
     fn default() -> Self {
-        let (list, ended_streams, stream_ended) = Default::default();
-        Self { list, own_stretch: AtomicU32::new(1), ended_streams, stream_ended }
+        Self {
+            list: RwLock::default(),
+            own_stretch: AtomicU32::new(1),
+            ended_streams: Mutex::default(),
+            stream_ended: Notify::new(),
+        }
     }
 }
 
@@ -60,6 +64,7 @@ impl Peers {
         Arc::make_mut(&mut list.states).insert(peer.address.id, peer);
     }
 
+    /// Removes a peer, which ends the streams to it.
     pub fn remove(&self, id: NodeId) {
         let mut list = self.list.write();
         list.outboxes.remove(&id);
@@ -87,9 +92,11 @@ impl Peers {
         })
     }
 
-    /// Why this host must not answer from its own data; `None` if it may. It must not if most of the hosts that it
-    /// knows refuse it: then its data belongs to another cluster, or is outdated. With fewer refusals this host may be
-    /// right, since a host that all others refuse refuses each of them too.
+    /// Why this host must not answer from its own data; `None` if it may.
+    ///
+    /// It must not if a majority of the hosts that it knows refuse it: then its data belongs to another cluster, or is
+    /// outdated. Fewer refusals prove nothing, because the refusing host may be the wrong one: a host that all others
+    /// refuse refuses each of them too.
     pub fn shut_out(&self) -> Option<String> {
         let peers = self.all();
         let hosts = peers.len() + 1;
@@ -98,8 +105,8 @@ impl Peers {
         if refusing < majority { None } else { self.refused() }
     }
 
-    /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (the replicas' `ticks`). It is the
-    /// largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
+    /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (the replicas'
+    /// `ticks`). It is the largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
     pub fn stretch(&self) -> u32 {
         let list = self.list.read();
         let wanted = list.states.values().map(|peer| peer.liveness().stretch());
@@ -116,7 +123,8 @@ impl Peers {
         self.own_stretch.store(factor, Relaxed);
     }
 
-    /// Records that the stream to a peer has ended. Wakes the task that waits for that after the `first_steps`.
+    /// Records that the stream to a peer has ended, runs `first_steps`, and only then wakes the task that waits in
+    /// [`Self::until_stream_ends`].
     pub async fn end_stream(&self, id: NodeId, first_steps: impl Future<Output = ()>) {
         self.ended_streams.lock().insert(id);
         first_steps.await;

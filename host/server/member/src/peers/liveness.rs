@@ -1,7 +1,7 @@
 //! The failure detector. Owns the [`Verdict`] on another host, from that host's streams and frames. Reads no clock.
 //!
-//! Each host sends something to every other host more than once in an election timeout, or has announced a pause. Callers choose
-//! the verdict at which they act, by what a mistake would cost.
+//! Each host sends something to every other host more than once in an election timeout, or has announced a pause.
+//! Callers choose the verdict at which they act, by what a mistake would cost.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
 /// The longest pause. It ends before the receiver would probe the connection.
 pub const PAUSE_MAX: Duration = Duration::from_millis(3_500);
-/// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
-/// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
+/// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may
+/// have overflowed. The pause of an idle host comes on top, so the sum stays well below the time after which streams
+/// are closed.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The time in which a host that runs has opened its streams again.
 const RECONNECTION_MAX: Duration = Duration::from_millis(600);
-/// Number of election timeouts of silence that make a host suspect, if they are longer than that.
+/// Number of election timeouts of silence that make a host suspect, if that is longer than [`DELAY_MAX`].
 const SUSPECT_TIMEOUTS: u32 = 4;
-/// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of machines
-/// delay heartbeats, and would cause elections in an idle cluster.
+/// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of
+/// machines delay heartbeats, and would cause elections in an idle cluster.
 const MACHINES_PER_TIMEOUT: usize = 2_500;
 
 /// What this host makes of another one, from best to worst.
@@ -29,8 +30,8 @@ pub enum Verdict {
     Late,
     /// It is late, and silent for longer than both `DELAY_MAX` and `SUSPECT_TIMEOUTS` election timeouts. It is avoided.
     Suspect,
-    /// It has no stream to this host: it has stopped, or has not answered the probes of its connections. Silence alone never
-    /// means this, because replicas move and members change on it.
+    /// It has no stream to this host: it has stopped, or has not answered the probes of its connections. Silence alone
+    /// never means this, because replicas are moved and members are changed on this verdict.
     Down,
 }
 
@@ -64,7 +65,8 @@ impl Liveness {
     /// Records that the host has opened a stream. Returns whether it was down.
     pub fn opened(&mut self, now: Instant) -> bool {
         self.heard = self.heard.max(now);
-        (self.streams, self.was_up) = (self.streams + 1, true);
+        self.streams += 1;
+        self.was_up = true;
         self.streams == 1
     }
 
@@ -74,14 +76,16 @@ impl Liveness {
         self.is_down()
     }
 
-    /// Records a frame, which says that the next heartbeat comes `pause` later than usual, and which `stretch` the host wants.
+    /// Records a frame, which says that the next heartbeat comes `pause` later than usual, and which `stretch` the host
+    /// wants.
     pub fn frame(&mut self, now: Instant, pause: Duration, stretch: u32) {
-        // A frame of the other stream does not end the pause.
+        // A host has two streams. A frame without a pause on one of them does not end a pause announced on the other.
         self.heard = self.heard.max(now + pause.min(PAUSE_MAX));
         self.stretch = stretch;
     }
 
-    /// The verdict, where `timeout` is the shortest election timeout. `load` is called only after that much silence.
+    /// The verdict on the host, where `timeout` is the shortest election timeout. `load` is called only if the host has
+    /// been silent for at least that long, which keeps the common case cheap.
     pub fn verdict(&self, now: Instant, timeout: Duration, load: impl FnOnce() -> Load) -> Verdict {
         let silence = self.silence(now);
         if self.is_down() {
@@ -120,7 +124,8 @@ impl Liveness {
         self.heard.saturating_duration_since(now)
     }
 
-    /// Time since the host was last heard from, without an announced pause. It orders events; it is no verdict.
+    /// Time since the host was last heard from, not counting a pause that it has announced. Use it to compare hosts;
+    /// use [`Self::verdict`] to decide whether a host is well.
     pub fn silence(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.heard)
     }

@@ -1,5 +1,5 @@
-//! The two queues of Raft messages to another host. Each has a stream and a connection of its own, so that a large entry never
-//! delays a heartbeat or a vote. To Raft, this is a network that reorders messages.
+//! The two queues of Raft messages to another host. Each has a stream and a connection of its own, so that a large
+//! entry never delays a heartbeat or a vote. To Raft, this is a network that reorders messages.
 
 use std::sync::Arc;
 
@@ -33,12 +33,12 @@ pub struct Queued {
 impl Outboxes {
     /// Creates the queues.
     pub fn new() -> (Self, Queued) {
-        let urgent = mpsc::channel(OUTBOX_MAX);
-        let appends = mpsc::channel(OUTBOX_MAX);
+        let (urgent_sender, urgent_receiver) = mpsc::channel(OUTBOX_MAX);
+        let (appends_sender, appends_receiver) = mpsc::channel(OUTBOX_MAX);
         let first = Arc::<SetOnce<()>>::default();
         (
-            Self { urgent: urgent.0, appends: appends.0, first: first.clone() },
-            Queued { urgent: urgent.1, appends: appends.1, first },
+            Self { urgent: urgent_sender, appends: appends_sender, first: first.clone() },
+            Queued { urgent: urgent_receiver, appends: appends_receiver, first },
         )
     }
 

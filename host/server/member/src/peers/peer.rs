@@ -36,9 +36,10 @@ pub struct PeerState {
     pub digests: WaitingDigests,
     /// The time of the last call that the peer has answered from memory. Zero until one was measured.
     pub round_trip: Mutex<Duration>,
-    /// Shared with the states of the peer's earlier addresses, because the streams that it has opened stay.
+    /// What is known from the peer's streams. It is shared with the states of the peer's earlier addresses, because the
+    /// streams that the peer has opened stay open when its address changes.
     heard: Arc<Mutex<Heard>>,
-    /// Told when the peer opens a stream after it was down. Shared like `heard`.
+    /// Notified when the peer opens a stream after it was down. It is shared in the same way.
     returns: Arc<Notify>,
     /// Whether the peer is lost, and the groups in which it is a learner will be woken when it is back.
     is_away: AtomicBool,
@@ -63,7 +64,7 @@ impl PeerState {
     /// Creates the state of a peer that has not been heard from.
     pub fn new(address: HostAddress, as_of: Index, channel: Channel, for_clients: Channel) -> Self {
         let liveness = Liveness::new(Instant::now());
-        let heard = Heard {
+        let inbound = Heard {
             liveness,
             engine: Arc::default(),
             condition: HostCondition::default(),
@@ -71,7 +72,7 @@ impl PeerState {
             return_count: 0,
             clock: None,
         };
-        let heard = Arc::new(Mutex::new(heard));
+        let inbound = Arc::new(Mutex::new(inbound));
         let returns = Arc::default();
         Self {
             address,
@@ -80,7 +81,7 @@ impl PeerState {
             for_clients,
             digests: WaitingDigests::default(),
             round_trip: Mutex::default(),
-            heard,
+            heard: inbound,
             returns,
             is_away: false.into(),
             refusal: Mutex::default(),
@@ -99,18 +100,19 @@ impl PeerState {
 
     /// Records that the peer has opened a stream. Returns whether it was down.
     pub fn opened(&self) -> bool {
-        let mut heard = self.heard.lock();
-        let was_down = heard.liveness.opened(Instant::now());
+        let mut inbound = self.heard.lock();
+        let was_down = inbound.liveness.opened(Instant::now());
         if was_down {
             // The clocks are then compared with its next frame.
-            heard.clock = None;
-            heard.return_count += 1;
+            inbound.clock = None;
+            inbound.return_count += 1;
             self.returns.notify_waiters();
         }
         was_down
     }
 
-    /// How often the peer has opened a stream after it was down. It shows restarts that are too quick to be seen otherwise.
+    /// How often the peer has opened a stream after it was down. It shows restarts that are too quick to be seen
+    /// otherwise.
     pub fn return_count(&self) -> u64 {
         self.heard.lock().return_count
     }
@@ -127,11 +129,11 @@ impl PeerState {
 
     /// Records a frame with the peer's condition, whose clock has this origin. Returns the clock that was known before.
     pub fn heard(&self, condition: &HostCondition, clock: Origin) -> Option<Origin> {
-        let mut heard = self.heard.lock();
+        let mut inbound = self.heard.lock();
         let pause = Duration::from_millis(condition.pause_ms.unwrap_or(0).into());
-        heard.liveness.frame(Instant::now(), pause, condition.stretch);
-        heard.condition = *condition;
-        heard.clock.replace(clock)
+        inbound.liveness.frame(Instant::now(), pause, condition.stretch);
+        inbound.condition = *condition;
+        inbound.clock.replace(clock)
     }
 
     /// Records a frame without a condition.
@@ -184,6 +186,7 @@ impl PeerState {
         self.is_away.load(Relaxed)
     }
 
+    /// Sets [`Self::is_away`].
     pub fn set_away(&self, is_away: bool) {
         self.is_away.store(is_away, Relaxed);
     }
@@ -193,13 +196,16 @@ impl PeerState {
         self.heard.lock().is_excused
     }
 
-    /// Excuses the peer while its disk is stalled. Returns whether that has just ended: then the caller must wake those groups.
+    /// Sets [`Self::is_excused`] to whether the peer says that its disk is stalled. Returns `true` if the stall has
+    /// just ended. Then the caller must wake the groups in which the peer has fallen behind.
     pub fn update_excuse(&self) -> bool {
-        let heard = &mut *self.heard.lock();
-        std::mem::replace(&mut heard.is_excused, heard.condition.disk_stalled) && !heard.is_excused
+        let inbound = &mut *self.heard.lock();
+        let was_excused = inbound.is_excused;
+        inbound.is_excused = inbound.condition.disk_stalled;
+        was_excused && !inbound.is_excused
     }
 
-    /// Records that the peer refuses this host.
+    /// Records that the peer refuses this host. Logs it unless the peer has just given the same reason.
     pub fn refuses(&self, why: &str) {
         let mut refusal = self.refusal.lock();
         if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_LASTS) {
