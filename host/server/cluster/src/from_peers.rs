@@ -24,8 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::machines::Machines;
 
-/// Maximum size of a command, in bytes, in addition to the payload of a client's write. The largest ones have a chunk of a
-/// module.
+/// Maximum size of a command, in bytes, in addition to the payload of a client's write. The largest ones have a chunk
+/// of a module.
 const COMMAND_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of writes in progress for one peer. When it is reached, the peer's stream is not read.
 const UNDER_WAY_MAX: usize = 16_384;
@@ -39,7 +39,8 @@ pub struct FromPeer {
     pub machines: Arc<Machines>,
     /// The host that sends the writes.
     pub from: NodeId,
-    /// Counts the writes of machines that have no replica there, so that a flood of them leaves room for its followers' writes.
+    /// Counts the writes of machines that have no replica there, so that a flood of them leaves room for its followers'
+    /// writes.
     pub of_relayed: Arc<Account>,
     account: Arc<Account>,
     room: Arc<Semaphore>,
@@ -51,7 +52,7 @@ impl FromPeer {
         Self { machines, from, of_relayed: account.apart(), account, room: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
     }
 
-    /// Waits until another write may be in progress. It is until the permit is dropped.
+    /// Waits until another write may be in progress. The write counts until the permit is dropped.
     pub async fn room(&self) -> Option<OwnedSemaphorePermit> {
         self.room.clone().acquire_owned().await.ok()
     }
@@ -87,7 +88,7 @@ impl FromPeer {
     }
 }
 
-/// The command of a request, if a correct host can have forwarded it.
+/// Decodes the command of a forwarded write. Refuses a kind or a size that a correct host would never forward.
 fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result<Command, Refusal> {
     let refuse = |what: &str| {
         let message = format!("host {} refuses a command that host {from} has forwarded: {what}", host.id());
@@ -96,8 +97,9 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
     let bytes = request.command.len() as u64;
     let command = Command::decode(request.command).map_err(|e| refuse("it cannot be decoded").caused_by(e))?;
     let is_of_directory = request.group == DIRECTORY_GROUP;
-    let is_forwarded = match &command.body {
-        // The directory would halt at a command that it does not know completely.
+    let may_be_forwarded = match &command.body {
+        // The directory would halt at a command that it does not know completely. Decoding drops unknown fields, so a
+        // command that has any is shorter when it is encoded again.
         Some(Body::Call(call)) if is_of_directory => DirectoryCommand::decode(call.payload.clone())
             .is_ok_and(|inner| inner.body.is_some() && inner.encoded_len() == call.payload.len()),
         _ if is_of_directory => false,
@@ -134,7 +136,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
         )
         | None => false,
     };
-    if !is_forwarded {
+    if !may_be_forwarded {
         return Err(refuse("hosts of this version do not forward this kind"));
     }
     let payload = match &command.body {

@@ -1,20 +1,21 @@
-//! The refusal of what needs calls or settings, while some hosts do not know them.
+//! The refusal of a request that needs a feature which some hosts of the cluster do not know yet.
 
 use telegraft_directory::ClusterFeature;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
-/// Refuses what needs calls or settings in a cluster of this feature level, if not all of its hosts know them. `what` names it.
-pub fn check_level(level: u32, what: &str) -> Result<(), Refusal> {
-    check_at_least(ClusterFeature::Calls.level(), level, what)
+/// Refuses a request that needs `feature`, unless a cluster of `cluster_level` has it. `what` names the request in the
+/// message, such as "shrinking a machine".
+pub fn check_feature(feature: ClusterFeature, cluster_level: u32, what: &str) -> Result<(), Refusal> {
+    check_at_least(feature.level(), cluster_level, what)
 }
 
-/// The same for what needs another level.
-pub fn check_at_least(needed: u32, level: u32, what: &str) -> Result<(), Refusal> {
-    if level >= needed {
+/// Like [`check_feature`], for a feature level that is not known in advance, such as the one that a backup needs.
+pub fn check_at_least(needed_level: u32, cluster_level: u32, what: &str) -> Result<(), Refusal> {
+    if cluster_level >= needed_level {
         return Ok(());
     }
     let message = format!(
-        "{what} needs the feature level {needed}, and the cluster has {level}: upgrade all hosts first (docs/operating/upgrade.md)"
+        "{what} needs the feature level {needed_level}, and the cluster has {cluster_level}: upgrade all hosts first (docs/operating/upgrade.md)"
     );
     Err(Refusal::new(Cause::NotChanged, message))
 }

@@ -1,5 +1,5 @@
-//! The machines, modules and members of the cluster, as this host has them. Features run on top of this crate, and it knows them
-//! only as [`machines::Feature`].
+//! The machines, modules and members of the cluster, as this host has them. Features run on top of this crate, and it
+//! knows them only as [`machines::Feature`].
 //!
 //! | module | owns |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! The requests of operators: who has made one, its time limit, and its record in the audit log.
 //!
-//! The directory has the audit log, and records its own changes. An action on a machine changes another group, so its record is
-//! written first and its outcome afterwards: no action takes effect without a record.
+//! The directory has the audit log, and records its own changes. An action on a machine changes another group, so its
+//! record is written first and its outcome afterwards: no action takes effect without a record.
 
 use std::{
     collections::BTreeSet,
@@ -57,8 +57,8 @@ impl Requester<'_> {
         self.who.permit(self.host, permission, machine)
     }
 
-    /// Has the directory make a change, and waits until this host has applied it: the caller's next call may ask for it. Returns
-    /// the log index and the directory's answer.
+    /// Has the directory make a change, and waits until this host has applied it: the caller's next call may ask for
+    /// it. Returns the log index and the directory's answer.
     pub async fn change_directory(&self, body: Body) -> Result<(Index, Bytes), Refusal> {
         let deadline = self.deadline();
         let (index, reply) = self
@@ -69,11 +69,14 @@ impl Requester<'_> {
         Ok((index, reply))
     }
 
-    /// The shortest prefix that the caller administers among the machines for which a command takes room. Empty if that is the whole
-    /// cluster, or if older hosts would not know the field.
+    /// The *tenant* whose share of the directory a command uses: the shortest prefix of the command's machines that the
+    /// caller administers. Empty if the caller administers the whole cluster, or if older hosts would not know the
+    /// field.
     fn tenant(&self, body: &Body) -> String {
-        let machines =
-            takes_room(body).filter(|_| self.host.directory.current().supports(ClusterFeature::PrefixQuotas));
+        let machines = match takes_room(body) {
+            Some(machines) if self.host.directory.current().supports(ClusterFeature::PrefixQuotas) => Some(machines),
+            _ => None,
+        };
         let name = Selector(machines.unwrap_or_default()).stem();
         let administers = |prefix: &&str| {
             let may = |permission| self.who.may(self.host, permission, &format!("{prefix}*"));
@@ -88,12 +91,13 @@ impl Requester<'_> {
         Ok(self.change_directory(Body::ChangeRules(change)).await?.0)
     }
 
-    /// Refuses what hosts of an earlier release would halt at, or decide differently.
+    /// Refuses settings, destinations, secrets and grants of machines while some hosts of the cluster do not know them.
     pub async fn check_rules_level(&self) -> Result<(), Refusal> {
         self.require_feature(ClusterFeature::Rules, "settings, destinations, secrets and grants of machines").await
     }
 
-    /// Refuses `things` in a cluster below a feature level.
+    /// Refuses a request if the cluster lacks a feature. If this host's directory says so, asks a majority first,
+    /// because it may be behind. `things` names what was requested, in the plural.
     pub async fn require_feature(&self, feature: ClusterFeature, things: &str) -> Result<(), Refusal> {
         self.require_level(feature.level(), things).await
     }
@@ -108,14 +112,14 @@ impl Requester<'_> {
         Err(Refusal::new(Cause::NotChanged, message))
     }
 
-    /// The same for templates, and for webhooks of prefixes.
+    /// Refuses templates, and webhooks of prefixes, while some hosts of the cluster do not know them.
     pub async fn check_templates_level(&self) -> Result<(), Refusal> {
         self.require_feature(ClusterFeature::Templates, "templates and webhooks of prefixes").await
     }
 
     /// Creates a token. Returns its text, and its record, which has only the hash.
-    pub async fn create_token(&self, asked: NewToken) -> Result<(String, AccessRecord), Refusal> {
-        let NewToken { name, grants, valid_s } = asked;
+    pub async fn create_token(&self, request: NewToken) -> Result<(String, AccessRecord), Refusal> {
+        let NewToken { name, grants, valid_s } = request;
         let now_us = now_us();
         let expires_us = if valid_s == 0 { 0 } else { now_us.saturating_add(valid_s.saturating_mul(1_000_000)) };
         let issued_us = if self.host.directory.current().supports(ClusterFeature::TokenRotation) { now_us } else { 0 };
@@ -128,13 +132,13 @@ impl Requester<'_> {
     }
 
     /// Gives a token a new secret, in a cluster with this feature level. Returns like [`Self::create_token`].
-    pub async fn rotate_token(&self, asked: TokenRotation, level: u32) -> Result<(String, AccessRecord), Refusal> {
+    pub async fn rotate_token(&self, request: TokenRotation, level: u32) -> Result<(String, AccessRecord), Refusal> {
         if !ClusterFeature::TokenRotation.is_enabled_at(level) {
             let message = "a token can be rotated when all hosts of the cluster run this version. Until then, create one with \
                            another name, or revoke it and create it again";
             return Err(Refusal::new(Cause::NotChanged, message));
         }
-        let TokenRotation { name, valid_s, overlap_s, keeps_older } = asked;
+        let TokenRotation { name, valid_s, overlap_s, keeps_older } = request;
         let token = new_token();
         let key = Bytes::copy_from_slice(&hash(&token));
         let rotation = RotateToken { name, key, issued_us: now_us(), valid_s, overlap_s, keeps_older };
@@ -177,9 +181,9 @@ impl Requester<'_> {
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let is_named = self.who.identity().is_some() || self.host.settings.access.required;
-        let actor = self.who.actor().filter(|_| is_named);
+        let actor = if is_named { self.who.actor() } else { None };
         if actor.is_none() {
-            // The directory checks that itself for an action that it records.
+            // The directory checks a revision's fence when it records an action. Without a record, that is done here.
             check_fence(self.host, &self.who).await?;
             return work.await;
         }
@@ -189,8 +193,8 @@ impl Requester<'_> {
         self.recorded(actor, action, machine, detail, work).await
     }
 
-    /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
-    /// log do not get that, so anonymous callers are recorded too.
+    /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the
+    /// host's own log do not get that, so anonymous callers are recorded too.
     pub async fn always_audited<T>(
         &self,
         action: &'static str,
@@ -203,6 +207,8 @@ impl Requester<'_> {
         self.recorded(self.who.actor(), action, machine, detail, work).await
     }
 
+    /// Writes the record of an action to the audit log, runs `work`, and then adds the outcome in the background. If it
+    /// is unknown whether `work` took effect, the record gets no outcome.
     async fn recorded<T>(
         &self,
         actor: Option<Actor>,
@@ -238,8 +244,8 @@ impl Requester<'_> {
     }
 }
 
-/// Refuses a step of a revision that may have ended. Returns an index of the directory at which it is being deployed, or `None`
-/// if the call is no step.
+/// Refuses a step of a revision that may have ended. Returns an index of the directory at which it is being deployed,
+/// or `None` if the call is no step.
 pub(crate) async fn check_fence(host: &HostState, who: &Who) -> Result<Option<Index>, Refusal> {
     let Some(RevisionFence { project, number }) = who.fence() else { return Ok(None) };
     if let Some(state) = host.confirmations.confirm().await.filter(|state| state.takes_steps_of(&project, number)) {

@@ -1,5 +1,5 @@
-//! Changes of a machine's modules: upload, activation, rollback and removal. Owns their entries, and the checks before them.
-//! The directory keeps a module's bytes, once for all machines.
+//! Changes of a machine's modules: upload, activation, rollback and removal. Owns their entries, and the checks before
+//! them. The directory keeps a module's bytes, once for all machines.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ use telegraft_wasm::{Compiler, Inspection};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    levels::check_at_least,
+    levels::check_feature,
     machines::{inheritance::until_inherited, named::Named},
     modules::signature::Signed,
 };
@@ -34,7 +34,8 @@ use crate::{
 /// Bytes of a module that one log entry carries.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
+/// Refuses a module that none of the cluster's signers has signed. Returns the name of the signer, or `None` if the
+/// cluster has no signers and so takes any module.
 pub fn check_signature(directory: &Confirmed, module: &[u8]) -> Result<Option<String>, Refusal> {
     let mut signers = directory.access.list(AccessKind::Signer).peekable();
     if signers.peek().is_none() {
@@ -42,17 +43,18 @@ pub fn check_signature(directory: &Confirmed, module: &[u8]) -> Result<Option<St
     }
     let refuse =
         |why: &str| Refusal::new(Cause::Unsigned, format!("this cluster takes only signed modules, and {why}"));
-    let signed = Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
-    let signer = signers.find(|signer| signer.key == signed.key);
+    let signature =
+        Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
+    let signer = signers.find(|signer| signer.key == signature.key);
     let signer = signer.ok_or_else(|| refuse("this one's key is not among those of `telegraft signer list`"))?;
-    if signed.is_valid() {
+    if signature.is_valid() {
         Ok(Some(signer.name.clone()))
     } else {
         Err(refuse("this one was changed after it was signed"))
     }
 }
 
-/// Checks a module as a whole.
+/// Validates a complete module on a thread that may block, and reads its name, version and imports.
 pub async fn inspect(compiler: Compiler, bytes: Bytes) -> Result<Inspection, Refusal> {
     let checked = spawn_blocking(move || compiler.inspect(&bytes)).await;
     let checked = checked.map_err(|e| Refusal::panicked("the check of the module", e))?;
@@ -63,30 +65,34 @@ pub async fn inspect(compiler: Compiler, bytes: Bytes) -> Result<Inspection, Ref
 pub async fn check_imports(host: &HostState, module: &Inspection) -> Result<(), Refusal> {
     let check = || check_imports_at(host.directory.current().level, &module.imports);
     if check().is_err() {
-        // This host may be behind.
+        // This host's directory may be behind, and not have the cluster's newest feature level yet.
         host.confirmations.confirm().await;
     }
     check()
 }
 
+/// Refuses a module with an import that a cluster of this feature level lacks.
 fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
-    let level_of = |import: &str| match import.split_once('@')?.0 {
-        "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls.level()),
-        "telegraft:machine/files" => Some(ClusterFeature::Files.level()),
+    let feature_of = |import: &str| match import.split_once('@')?.0 {
+        "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls),
+        "telegraft:machine/files" => Some(ClusterFeature::Files),
         _ => None,
     };
-    let needs = imports.iter().filter_map(|import| Some((level_of(import)?, import)));
-    let Some((needed, import)) = needs.rev().max_by_key(|(level, _)| *level) else { return Ok(()) };
-    let checked = check_at_least(needed, level, &format!("a module that imports {import}"));
+    let needs = imports.iter().filter_map(|import| Some((feature_of(import)?, import)));
+    // The message names the first of the imports that need the highest level. `max_by_key` returns the last of equal
+    // ones.
+    let Some((feature, import)) = needs.rev().max_by_key(|(feature, _)| feature.level()) else { return Ok(()) };
+    let checked = check_feature(feature, level, &format!("a module that imports {import}"));
     checked.map_err(|refusal| Refusal { cause: Cause::BadModule, ..refusal })
 }
 
 /// Like [`check_imports`], for a module of a backup.
 pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
+    // Files are the newest feature that an import needs, so such a cluster can run every module.
     if host.directory.current().supports(ClusterFeature::Files) {
         return Ok(());
     }
-    // One that no host can run does no harm, unless it is active. That is checked later.
+    // A module that no host can run does no harm unless it is the active one, which is checked later.
     match inspect(compiler.clone(), bytes.clone()).await {
         Ok(module) => check_imports(host, &module).await,
         Err(_) => Ok(()),
@@ -99,7 +105,8 @@ fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     starts.map(|start| (start as u64, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES))))
 }
 
-/// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
+/// Whether the directory offers a module, and this host has its file. If only the file is lost, the module must be
+/// stored again, which replaces the file.
 fn is_stored(host: &HostState, digest: &Digest) -> bool {
     let state = host.directory.current();
     let files = module_files(&host.settings.data_dir);
@@ -156,8 +163,9 @@ pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits)
 }
 
 impl Named {
-    /// Adds a module to the machine, which has `limits`; `head` describes it. Its bytes are written to the directory, unless they are there.
-    /// Returns the index at which the machine has the module.
+    /// Adds a module to the machine. `head` describes the module, and `limits` are those of the machine. If the
+    /// directory lacks the module, gets its bytes from `bytes` and writes them there first. Returns the index at which
+    /// the machine has the module.
     pub async fn replicate_module(
         &self,
         directory: &Writes,
@@ -182,11 +190,13 @@ impl Named {
         Ok(self.submit(command, self.writes.deadline(timeout)).await?.0)
     }
 
-    /// Lets a module of the machine count as uploaded now, unless it is in use. Then no activation of another one removes it, and
-    /// all hosts compile it again. Returns the index from which it counts as uploaded.
+    /// Makes a module that the machine has already count as uploaded now. Then the activation of another module does
+    /// not prune it, and all hosts compile it again. Does nothing for a module that is in use. Returns the index from
+    /// which the module counts as uploaded.
     pub async fn renew_module(&self, module: &ModuleRecord, timeout: Option<Duration>) -> Result<Index, Refusal> {
         let ModuleRecord { digest, size, name, version, schema, uploaded_index, .. } = module.clone();
-        // An entry must name no bytes that the directory lacks, as it does those from before there was one.
+        // The entry refers to the directory's copy of the bytes. Modules from before there was a directory have no such
+        // copy.
         let directory = self.host.directory.current();
         if !directory.supports(ClusterFeature::ChunkedStates)
             || !directory.offers_module(&digest)
@@ -200,53 +210,56 @@ impl Named {
         Ok(self.change(Body::ModuleChunk(head), self.writes.deadline(timeout)).await?.0)
     }
 
-    /// Activates a module when all hosts have compiled it, if they have the disk space. A machine without limits gets `limits`.
-    /// Only the options of `asked` count. Returns the activation's index.
+    /// Activates a module once all hosts have compiled it, if they have the disk space for its migration. A machine
+    /// without limits gets `limits`. Of `options`, only `reuse`, `returns` and `expected_index` are used. Returns the
+    /// activation's index.
     pub async fn activate_module(
         &self,
         digest: Digest,
-        asked: &ActivateModule,
+        options: &ActivateModule,
         limits: Limits,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
-        // A migration may read them.
+        // The module's migration may read the settings, so the machine must have those of its prefixes first.
         until_inherited(&self.host, &self.group, &self.reader, self.writes.deadline(timeout)).await?;
         if !self.reader.module_digests().contains(&digest) {
             // This host may not have applied the upload yet.
             self.until_current(self.writes.deadline(timeout)).await?;
         }
-        // The machine refuses a module that it lacks.
+        // A module that the machine lacks needs no preparation: the machine rejects the activation below.
         if let Some(module) = self.module(digest)? {
             self.renew_module(&module, timeout).await?;
-            // Even a module in use may have no code: that was removed earlier, or its upload found the compilers busy.
+            // Even a module in use may have no compiled code: the code was removed earlier, or the compilers were busy
+            // at its upload.
             self.readiness.begin_compiling(&self.reader, digest, timeout).await;
             self.readiness.wait(digest, timeout).await;
-            self.readiness.reserve_space(&self.reader, (&digest.0, &module.name, module.schema), timeout).await?;
+            self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
         }
-        let ActivateModule { reuse, returns, expected_index, .. } = *asked;
+        let ActivateModule { reuse, returns, expected_index, .. } = *options;
         let activate = Activate { returns, expected_index, ..activation(&self.host, digest, reuse, limits) };
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }
 
-    /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it may
-    /// return to the state from before the activation. Returns the module that it activates, and its entry.
+    /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it
+    /// may return to the state from before the activation. Returns the module that it activates, and its entry.
     pub async fn plan_rollback(
         &self,
         from_digest: &str,
         discard: bool,
         timeout: Option<Duration>,
     ) -> Result<(Digest, Body), Refusal> {
-        // Read the active module before the one below it. If a change comes between, at least one of the two is not
-        // what the machine finds, and it refuses.
-        let look = || {
+        // The active module is read before its predecessor. If an activation comes between the two reads, `from` or
+        // `to` differs from what the machine finds when it applies the entry, so the machine rejects the rollback.
+        let look_up = || {
             let from = match from_digest {
                 "" => self.reader.active().map(|active| active.record.digest),
                 digest => Some(self.module_by_digest(digest, "from_digest")?),
             };
             Ok((from, self.module_before(from)?))
         };
-        let (from, to) = self.find(timeout, look).await?;
-        // Each replica that lacks the state would halt at the entry.
+        let (from, to) = self.find(timeout, look_up).await?;
+        // A rollback that discards writes needs the kept state. Each replica that lacks that state would halt at the
+        // entry.
         if discard && read_blocking(|| self.reader.lacks_kept_state())? {
             let message = "the state from before the activation is damaged or lost on this host, so nothing was changed: ask \
                            another host, if one has a replica of the machine";
@@ -266,8 +279,8 @@ impl Named {
 
     /// The module that a rollback from `from` would activate, according to what this host has applied.
     fn module_before(&self, from: Option<Digest>) -> Result<Digest, Refusal> {
-        let found = read_blocking(|| self.reader.module_before())?;
-        found.map(|record| record.digest).ok_or_else(|| {
+        let predecessor = read_blocking(|| self.reader.module_before())?;
+        predecessor.map(|record| record.digest).ok_or_else(|| {
             let active = self.reader.active();
             let message = nothing_before(active.as_ref().map(|active| &active.record), from);
             Refusal::new(Cause::NoModule, message).because(ROLLBACK_NOTHING_BEFORE)
@@ -298,13 +311,12 @@ impl Named {
 
 /// Explains why there is no module to roll back to. If `from` is not the active module, the message says that first.
 fn nothing_before(active: Option<&ModuleRecord>, from: Option<Digest>) -> String {
-    let other = active.filter(|active| from.is_some_and(|from| from != active.digest)).zip(from);
-    let first = other.map_or_else(String::new, |(active, from)| {
-        let ModuleRecord { name, version, digest, .. } = active;
-        format!(
+    let first = match (active, from) {
+        (Some(ModuleRecord { name, version, digest, .. }), Some(from)) if from != *digest => format!(
             "the active module is {name} {version} {digest}, not {from}, from which the rollback was requested; and "
-        )
-    });
+        ),
+        _ => String::new(),
+    };
     format!("{first}there is no earlier module to roll back to: `telegraft machine history` shows which were active")
 }
 

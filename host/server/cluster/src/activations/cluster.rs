@@ -1,5 +1,5 @@
-//! Modules that the cluster has, apart from any machine: uploads for a prefix, who may use one, and how a machine gets one
-//! without its bytes being sent again.
+//! Modules that the cluster has, apart from any machine: uploads for a prefix, who may use one, and how a machine gets
+//! one without its bytes being sent again.
 
 use std::time::Duration;
 
@@ -28,13 +28,14 @@ use crate::{
     requester::Requester,
 };
 
-/// Refuses a malformed prefix, a caller without the permission `modules` for all of it, and what hosts of an earlier release
-/// would halt at.
-pub async fn permit_prefix(by: &Requester<'_>, machines: &str) -> Result<(), Refusal> {
-    by.permit(Permission::Modules, machines)?;
+/// Checks a request that concerns the modules of the prefix `machines`. Refuses a caller without the permission
+/// `modules` for the whole prefix, a malformed prefix, and a cluster with hosts of an earlier release, which would halt
+/// at such a command.
+pub async fn permit_prefix(requester: &Requester<'_>, machines: &str) -> Result<(), Refusal> {
+    requester.permit(Permission::Modules, machines)?;
     check_prefix(machines).map_err(Refusal::bad_call)?;
-    let has_level = || by.host.directory.current().supports(ClusterFeature::Rollouts);
-    if has_level() || (by.host.confirmations.confirm().await.is_some() && has_level()) {
+    let is_supported = || requester.host.directory.current().supports(ClusterFeature::Rollouts);
+    if is_supported() || (requester.host.confirmations.confirm().await.is_some() && is_supported()) {
         return Ok(());
     }
     let message = "modules for a prefix need all hosts of the cluster to run this version: finish the upgrade first, or name \
@@ -44,49 +45,52 @@ pub async fn permit_prefix(by: &Requester<'_>, machines: &str) -> Result<(), Ref
 
 /// Checks a module, and stores it in the directory for a prefix that [`permit_prefix`] has passed.
 pub async fn upload(
-    by: &Requester<'_>,
+    requester: &Requester<'_>,
     machines: &str,
     bytes: Bytes,
     compiler: Compiler,
 ) -> Result<UploadedModule, Refusal> {
-    let confirmed = by.host.confirmations.recent().await?;
+    let confirmed = requester.host.confirmations.recent().await?;
     let signer = block_in_place(|| check_signature(&confirmed, &bytes))?;
     let inspection = inspect(compiler, bytes.clone()).await?;
-    check_imports(by.host, &inspection).await?;
+    check_imports(requester.host, &inspection).await?;
     let Inspection { digest, size, name, version, schema, .. } = inspection;
-    // Whether others have the module is not the caller's business.
-    let existed = by.host.directory.current().prefixes_with(&digest).any(|known| known == machines);
+    // `existed` is about this prefix only. The caller must not learn whether other prefixes have the module.
+    let existed = requester.host.directory.current().prefixes_with(&digest).any(|known| known == machines);
     let store = async {
-        if by.host.directory.current().has_module(&digest) {
-            store_again(by.host, by.directory, digest, bytes, by.timeout).await?
+        if requester.host.directory.current().has_module(&digest) {
+            store_again(requester.host, requester.directory, digest, bytes, requester.timeout).await?
         } else {
-            store_in_directory(by.host, by.directory, &digest, bytes, by.timeout).await?
+            store_in_directory(requester.host, requester.directory, &digest, bytes, requester.timeout).await?
         }
         let upload = PrefixUpload { machines: machines.to_owned(), digest: Bytes::copy_from_slice(&digest.0) };
-        by.change_directory(Body::NoteUpload(upload)).await
+        requester.change_directory(Body::NoteUpload(upload)).await
     };
     let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
     let detail = format!("{}{signed}", label(&name, &version, &digest));
-    let (index, _) = by.audited("module.upload", machines, &detail, store).await?;
+    let (index, _) = requester.audited("module.upload", machines, &detail, store).await?;
     Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed, index })
 }
 
-/// Finds a module of the cluster by its digest or the beginning of that, for use in `target`, a machine or a prefix. `reuse` is
-/// not set. A module that the caller may not use is refused like one that does not exist.
+/// Finds a module of the cluster by its digest, or by the beginning of its digest, for use in `target`, which is a
+/// machine or a prefix. If only a machine has the module, stores it in the directory. The result's `reuse` is not set.
+///
+/// A module that the caller may not use is refused like one that does not exist.
 pub async fn find(
     machines: &Machines,
     compiler: &Compiler,
-    by: &Requester<'_>,
-    (text, target): (&str, &str),
+    requester: &Requester<'_>,
+    digest_text: &str,
+    target: &str,
 ) -> Result<ClusterModule, Refusal> {
-    let (digest, bytes) = find_bytes(machines, by, text, target).await?;
-    if !by.host.directory.current().has_module(&digest) {
-        store_in_directory(by.host, by.directory, &digest, bytes.clone(), by.timeout).await?;
-        // The caller goes on with this host's copy.
-        by.host.directory.until(by.deadline(), |state| state.has_module(&digest)).await;
+    let (digest, bytes) = find_bytes(machines, requester, digest_text, target).await?;
+    if !requester.host.directory.current().has_module(&digest) {
+        store_in_directory(requester.host, requester.directory, &digest, bytes.clone(), requester.timeout).await?;
+        // The caller continues with this host's copy of the directory, which must have the module by then.
+        requester.host.directory.until(requester.deadline(), |state| state.has_module(&digest)).await;
     }
     let inspection = inspect(compiler.clone(), bytes).await?;
-    check_imports(by.host, &inspection).await?;
+    check_imports(requester.host, &inspection).await?;
     let Inspection { size, name, version, schema, .. } = inspection;
     Ok(ClusterModule { digest: Bytes::copy_from_slice(&digest.0), size, name, version, schema, reuse: false })
 }
@@ -94,30 +98,31 @@ pub async fn find(
 /// Like [`find`], but only reads the module.
 pub(super) async fn find_bytes(
     machines: &Machines,
-    by: &Requester<'_>,
-    text: &str,
+    requester: &Requester<'_>,
+    digest_text: &str,
     target: &str,
 ) -> Result<(Digest, Bytes), Refusal> {
-    let digits = text.to_ascii_lowercase();
+    let digits = digest_text.to_ascii_lowercase();
     if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(Refusal::bad_call(format!(
             "`digest` must be a module's SHA-256 in hexadecimal, or at least {PREFIX_DIGITS_MIN} digits of it"
         )));
     }
-    let look = || {
-        let state = by.host.directory.current();
-        let named = state.modules.keys().filter(|digest| digest.to_string().starts_with(&digits));
-        let usable = named.filter(|digest| state.has_module(digest) && may_use(machines, &state, by, digest, target));
+    let find_matches = || {
+        let state = requester.host.directory.current();
+        let matching = state.modules.keys().filter(|digest| digest.to_string().starts_with(&digits));
+        let usable =
+            matching.filter(|digest| state.has_module(digest) && may_use(machines, &state, requester, digest, target));
         usable.copied().collect::<Vec<_>>()
     };
-    if look().is_empty() {
+    if find_matches().is_empty() {
         // This host may be behind.
-        by.host.confirmations.confirm().await;
+        requester.host.confirmations.confirm().await;
     }
-    let (digest, bytes) = if let [digest] = look()[..] {
-        (digest, bytes_of(by.host, digest).await?)
+    let (digest, bytes) = if let [digest] = find_matches()[..] {
+        (digest, bytes_of(requester.host, digest).await?)
     } else if let Ok(digest) = digits.parse::<Digest>()
-        && let Some(bytes) = of_a_machine(machines, by, &digest)
+        && let Some(bytes) = of_a_machine(machines, requester, &digest)
     {
         (digest, bytes)
     } else {
@@ -127,29 +132,32 @@ pub(super) async fn find_bytes(
         );
         return Err(Refusal::new(Cause::NoSuchModule, message));
     };
-    // It may have been stored before the cluster had its present signers.
-    if !matches!(by.who, Who::Host) {
-        let confirmed = by.host.confirmations.recent().await?;
+    // The module may have been stored before the cluster had its present signers, so its signature is checked again.
+    if !matches!(requester.who, Who::Host) {
+        let confirmed = requester.host.confirmations.recent().await?;
         block_in_place(|| check_signature(&confirmed, &bytes))?;
     }
     Ok((digest, bytes))
 }
 
 /// Reads a module from a machine on this host whose modules the caller manages. The first release kept them only there.
-fn of_a_machine(machines: &Machines, by: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
+fn of_a_machine(machines: &Machines, requester: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
     let holder = machines.all().into_iter().find(|machine| {
         machine.reader.module_digests().contains(digest)
-            && by.who.may(by.host, Permission::Modules, &by.host.machine_name(machine.group.id))
+            && requester.who.may(requester.host, Permission::Modules, &requester.host.machine_name(machine.group.id))
     })?;
     block_in_place(|| holder.reader.module_bytes(digest)).ok().map(Bytes::from)
 }
 
-/// Whether a module is one of `target`'s prefixes, or of machines whose modules the caller manages. To know a digest is not
-/// enough: a backup of the target would give away the module.
-fn may_use(machines: &Machines, state: &State, by: &Requester<'_>, digest: &Digest, target: &str) -> bool {
-    let manages = |name: &str| by.who.may(by.host, Permission::Modules, name);
+/// Whether the caller may use a module for `target`. It may if the module was uploaded for a prefix that covers
+/// `target`, or belongs to a prefix or a machine whose modules the caller manages.
+///
+/// Knowing a digest is not enough: the caller could give the module to its own machine, and read it from a backup of
+/// that.
+fn may_use(machines: &Machines, state: &State, requester: &Requester<'_>, digest: &Digest, target: &str) -> bool {
+    let manages = |name: &str| requester.who.may(requester.host, Permission::Modules, name);
     let mut holders = machines.all().into_iter().filter(|machine| machine.reader.module_digests().contains(digest));
-    matches!(by.who, Who::Host)
+    matches!(requester.who, Who::Host)
         || state.prefixes_with(digest).any(|prefix| Selector(prefix).covers(target) || manages(prefix))
         || holders.any(|machine| state.machines.get(&machine.group.id).is_some_and(|record| manages(&record.name)))
         || (manages("*") && state.keeps_module(digest))

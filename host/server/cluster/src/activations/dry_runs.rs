@@ -1,5 +1,5 @@
-//! What a caller may ask of a dry run besides trying its bytes: a stored module, a return, a machine that does not exist yet, and
-//! other settings and limits.
+//! What a caller may ask of a dry run besides trying its bytes: a stored module, a return, a machine that does not
+//! exist yet, and other settings and limits.
 
 use std::collections::BTreeMap;
 
@@ -17,55 +17,58 @@ use crate::{
     requester::Requester,
 };
 
-/// Whether a trial asks for any of that.
-pub fn has_options(asked: &TryModule) -> bool {
-    asked.returns || asked.stored || asked.empty || !asked.settings.is_empty() || asked.limits.is_some()
+/// Whether a dry run uses any of the options of this file.
+pub fn has_options(request: &TryModule) -> bool {
+    request.returns || request.stored || request.empty || !request.settings.is_empty() || request.limits.is_some()
 }
 
-/// The candidate for a dry run on the machine `of`, or on an empty one. It has its bytes only if the module is stored.
+/// Builds the candidate for a dry run on `machine`, or on an empty machine if that is `None`. The candidate has the
+/// module's bytes only if the request names a stored module. Otherwise the caller adds the uploaded ones.
 pub async fn prepare(
     machines: &Machines,
-    by: &Requester<'_>,
-    of: Option<&Named>,
-    asked: &TryModule,
+    requester: &Requester<'_>,
+    machine: Option<&Named>,
+    request: &TryModule,
 ) -> Result<Candidate, Refusal> {
-    let name = if asked.machine.is_empty() { MAIN_NAME } else { asked.machine.as_str() };
-    by.permit(Permission::Modules, name)?;
-    let plain = candidate(by.host, Bytes::new(), asked.reuse);
-    if !has_options(asked) {
+    let name = if request.machine.is_empty() { MAIN_NAME } else { request.machine.as_str() };
+    requester.permit(Permission::Modules, name)?;
+    let plain = candidate(requester.host, Bytes::new(), request.reuse);
+    if !has_options(request) {
         return Ok(plain);
     }
-    by.require_feature(ClusterFeature::ModuleReturns, "these options of a dry run").await?;
-    check(asked).map_err(Refusal::bad_call)?;
-    let (mut settings, present) = if let Some(of) = of {
-        of.until_current(by.deadline()).await?;
-        (BTreeMap::new(), limits_of(of)?.1)
+    requester.require_feature(ClusterFeature::ModuleReturns, "these options of a dry run").await?;
+    check(request).map_err(Refusal::bad_call)?;
+    let (mut settings, current_limits) = if let Some(machine) = machine {
+        machine.until_current(requester.deadline()).await?;
+        (BTreeMap::new(), limits_of(machine)?.limits)
     } else {
         check_machines(name).map_err(Refusal::bad_call)?;
-        let directory = machines.current_directory(by.deadline()).await?;
+        let directory = machines.current_directory(requester.deadline()).await?;
         let inherited = directory.settings(name).into_iter().map(|rule| (rule.name.clone(), rule.value.clone()));
         let inherited: BTreeMap<_, _> = inherited.collect();
         let (limits, _) = directory.template_limits(name).unwrap_or_default();
-        (inherited, Limits::from(&limits).or(by.host.initial_limits()))
+        (inherited, Limits::from(&limits).or(requester.host.initial_limits()))
     };
-    settings.extend(asked.settings.clone());
-    let limits = match asked.limits.filter(|limits| *limits != v1::Limits::default()) {
-        None => of.is_none().then_some(present),
-        some => Some(Limits::from(&checked(some)?).or(present)),
+    settings.extend(request.settings.clone());
+    let limits = match request.limits.filter(|limits| *limits != v1::Limits::default()) {
+        // An existing machine has its limits already. An empty one must be given those that it would begin with.
+        None => machine.is_none().then_some(current_limits),
+        some => Some(Limits::from(&checked(some)?).or(current_limits)),
     };
-    // Limits protect the host in a trial too.
-    if limits.is_some_and(|limits| limits != present) {
-        by.permit(Permission::Machines, name)?;
+    // Limits protect the host in a trial too, so other limits need the same permission as changing them.
+    if limits.is_some_and(|limits| limits != current_limits) {
+        requester.permit(Permission::Machines, name)?;
     }
-    let bytes = if asked.stored { stored(machines, by, of, &asked.digest, name).await? } else { Bytes::new() };
-    Ok(Candidate { bytes, returns: asked.returns, settings, other_limits: limits, ..plain })
+    let bytes =
+        if request.stored { stored(machines, requester, machine, &request.digest, name).await? } else { Bytes::new() };
+    Ok(Candidate { bytes, returns: request.returns, settings, other_limits: limits, ..plain })
 }
 
-fn check(asked: &TryModule) -> Result<(), String> {
-    if asked.stored && !asked.data.is_empty() {
+fn check(request: &TryModule) -> Result<(), String> {
+    if request.stored && !request.data.is_empty() {
         return Err("the dry run of a `stored` module takes no `data`".to_owned());
     }
-    let all = || asked.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let all = || request.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     all().try_for_each(|(name, value)| settings::check(name, value))?;
     if settings::fit(all()) { Ok(()) } else { Err(settings::too_many()) }
 }
@@ -73,16 +76,16 @@ fn check(asked: &TryModule) -> Result<(), String> {
 /// Reads a module of the machine, or else one of the cluster.
 async fn stored(
     machines: &Machines,
-    by: &Requester<'_>,
-    of: Option<&Named>,
+    requester: &Requester<'_>,
+    machine: Option<&Named>,
     digest: &str,
     name: &str,
 ) -> Result<Bytes, Refusal> {
-    if let Some(of) = of
-        && let Ok(digest) = of.module_by_digest(digest, "digest")
-        && of.reader.module_digests().contains(&digest)
+    if let Some(machine) = machine
+        && let Ok(digest) = machine.module_by_digest(digest, "digest")
+        && machine.reader.module_digests().contains(&digest)
     {
-        return read_blocking(|| of.reader.module_bytes(&digest)).map(Bytes::from);
+        return read_blocking(|| machine.reader.module_bytes(&digest)).map(Bytes::from);
     }
-    Ok(cluster::find_bytes(machines, by, digest, name).await?.1)
+    Ok(cluster::find_bytes(machines, requester, digest, name).await?.1)
 }

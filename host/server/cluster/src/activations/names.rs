@@ -20,7 +20,7 @@ impl Machine {
         read_blocking(|| self.reader.modules())
     }
 
-    /// One of them.
+    /// The record of one of these modules. `None` if this host has not seen its upload.
     pub fn module(&self, digest: Digest) -> Result<Option<ModuleRecord>, Refusal> {
         Ok(self.modules()?.into_iter().find(|record| record.digest == digest))
     }
@@ -36,10 +36,10 @@ impl Machine {
         if let Ok(digest) = text.parse() {
             return Ok(digest);
         }
-        let found: Vec<_> =
+        let matches: Vec<_> =
             self.modules()?.into_iter().filter(|record| record.digest.to_string().starts_with(&text)).collect();
         let refuse = |message: String| Err(Refusal::new(Cause::NoSuchModule, message));
-        match found.as_slice() {
+        match matches.as_slice() {
             [record] => Ok(record.digest),
             [] => refuse(format!("no module's digest begins with `{text}`: `telegraft module list` shows all modules")),
             several => refuse(format!("{} digests begin with `{text}`: give more digits", several.len())),
@@ -51,14 +51,14 @@ impl Machine {
         let digits = text.to_ascii_lowercase();
         let is_prefix = digits.len() >= PREFIX_DIGITS_MIN && digits.bytes().all(|b| b.is_ascii_hexdigit());
         let records = self.modules()?;
-        let is_meant = |record: &&ModuleRecord| {
+        let is_match = |record: &&ModuleRecord| {
             (is_prefix && record.digest.to_string().starts_with(&digits))
                 || record.name == text
                 || format!("{}@{}", record.name, record.version) == text
         };
-        let found: Vec<&ModuleRecord> = records.iter().filter(is_meant).collect();
+        let matches: Vec<&ModuleRecord> = records.iter().filter(is_match).collect();
         let shown = cut(text, NAME_BYTES_SHOWN_MAX);
-        let message = match found.as_slice() {
+        let message = match matches.as_slice() {
             [record] => return Ok(record.digest),
             [] => match digits.parse() {
                 // This host may not have applied the module's upload yet, so leave the decision to the machine.

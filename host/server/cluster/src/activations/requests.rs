@@ -1,6 +1,6 @@
-//! What operators do with a machine's modules. Owns the steps around `changes`: the host that receives a module checks it as a
-//! whole before anything is replicated, and each change has its record in the audit log. No module above this host's size limit
-//! is kept in memory.
+//! What operators do with a machine's modules. Owns the steps around `changes`: the host that receives a module checks
+//! it as a whole before anything is replicated, and each change has its record in the audit log. No module above this
+//! host's size limit is kept in memory.
 
 use std::sync::Arc;
 
@@ -35,13 +35,15 @@ use crate::{
     requester::Requester,
 };
 
-/// Lets an upload begin. It counts until the permit is dropped.
-pub fn begin_upload<'a>(by: &Requester<'a>) -> Result<Option<SemaphorePermit<'a>>, Refusal> {
+/// Lets an upload begin. It counts until the permit is dropped. Returns `None` for an upload by a host, which needs no
+/// permit.
+pub fn begin_upload<'a>(requester: &Requester<'a>) -> Result<Option<SemaphorePermit<'a>>, Refusal> {
     // A host uploads for a machine that it has created already, which a refusal would leave without a module.
-    if matches!(by.who, Who::Host) { Ok(None) } else { by.host.ports.bounds.begin_upload().map(Some) }
+    if matches!(requester.who, Who::Host) { Ok(None) } else { requester.host.ports.bounds.begin_upload().map(Some) }
 }
 
-/// Joins the `first` bytes of a module with the rest.
+/// Collects a module from its `first` bytes and the rest of the stream. Refuses it as soon as it exceeds the size
+/// limit.
 pub async fn receive<E: From<Refusal>>(
     host: &HostState,
     first: Bytes,
@@ -57,28 +59,29 @@ pub async fn receive<E: From<Refusal>>(
     Err(Refusal::new(Cause::ModuleTooLarge, message).into())
 }
 
-/// Adds a module to the machine that the caller has named `machine`, unless it is there.
+/// Checks a module, and adds it to a machine. `machine_name` is the name that the caller has used, for the audit log.
+/// If the machine has the module already, only repairs its file and renews it.
 pub async fn upload(
-    of: &Named,
-    by: &Requester<'_>,
-    machine: &str,
+    machine: &Named,
+    requester: &Requester<'_>,
+    machine_name: &str,
     bytes: Bytes,
     compiler: Compiler,
 ) -> Result<UploadedModule, Refusal> {
     // A host uploads only the module of another machine, for one that it has created already.
-    let signer = if matches!(by.who, Who::Host) {
+    let signer = if matches!(requester.who, Who::Host) {
         None
     } else {
-        let confirmed = by.host.confirmations.recent().await?;
+        let confirmed = requester.host.confirmations.recent().await?;
         block_in_place(|| check_signature(&confirmed, &bytes))?
     };
     let inspection = inspect(compiler, bytes.clone()).await?;
-    check_imports(by.host, &inspection).await?;
+    check_imports(requester.host, &inspection).await?;
     let Inspection { digest, size, name, version, schema, .. } = inspection;
-    let known = of.module(digest)?;
-    let index = if let Some(known) = &known {
-        store_again(by.host, by.directory, digest, bytes, by.timeout).await?;
-        of.renew_module(known, by.timeout).await?
+    let existing = machine.module(digest)?;
+    let index = if let Some(existing) = &existing {
+        store_again(requester.host, requester.directory, digest, bytes, requester.timeout).await?;
+        machine.renew_module(existing, requester.timeout).await?
     } else {
         let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
         let detail = format!("{}{signed}", label(&name, &version, &digest));
@@ -86,86 +89,116 @@ pub async fn upload(
         let name = name.clone();
         let version = version.clone();
         let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
-        let limits = beginning::limits_of(of)?.1;
-        let replicated = of.replicate_module(by.directory, &head, limits, || Ok(bytes), by.timeout);
-        by.audited("module.upload", machine, &detail, replicated).await?
+        let limits = beginning::limits_of(machine)?.limits;
+        let replicated = machine.replicate_module(requester.directory, &head, limits, || Ok(bytes), requester.timeout);
+        requester.audited("module.upload", machine_name, &detail, replicated).await?
     };
-    Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed: known.is_some(), index })
+    Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed: existing.is_some(), index })
 }
 
-/// Activates a module of the machine, or else one of the cluster. Returns which, and the activation's index.
+/// Activates a module of the machine. If the machine lacks it, first gives it the cluster's module with that digest.
+/// Returns the module's digest, and the activation's index.
 pub async fn activate(
-    (machines, compiler): (&Machines, &Compiler),
-    of: &Named,
-    by: &Requester<'_>,
-    asked: ActivateModule,
+    machines: &Machines,
+    compiler: &Compiler,
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ActivateModule,
 ) -> Result<(Digest, Index), Refusal> {
-    of.check_not_halted()?;
-    if asked.returns || asked.expected_index.is_some() {
-        by.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
+    machine.check_not_halted()?;
+    if request.returns || request.expected_index.is_some() {
+        requester.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
     }
-    let own = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await;
-    let lacks = match &own {
-        Ok(digest) => of.module(*digest)?.is_none(),
+    let own_module = machine.find(requester.timeout, || machine.module_by_digest(&request.digest, "digest")).await;
+    let lacks_module = match &own_module {
+        // A complete digest is returned without a look at the machine's modules.
+        Ok(digest) => machine.module(*digest)?.is_none(),
         Err(refusal) => refusal.cause == Cause::NoSuchModule,
     };
-    let name = by.host.machine_name(of.group.id);
-    let shared = if lacks { Some(cluster::find(machines, compiler, by, (&asked.digest, &name)).await) } else { None };
-    let digest = match shared {
-        None | Some(Err(Refusal { cause: Cause::NoSuchModule, .. })) => own?,
+    let name = requester.host.machine_name(machine.group.id);
+    let cluster_module = if lacks_module {
+        Some(cluster::find(machines, compiler, requester, &request.digest, &name).await)
+    } else {
+        None
+    };
+    let digest = match cluster_module {
+        // If the cluster lacks the module too, the machine's own answer explains that better.
+        None | Some(Err(Refusal { cause: Cause::NoSuchModule, .. })) => own_module?,
         Some(module) => {
             let module = module?;
             let detail = label(&module.name, &module.version, &cluster::digest_of(&module)?);
-            let given = of.give_module(by.directory, &module, beginning::limits_of(of)?.1, by.timeout);
-            let digest = by.audited("module.upload", &asked.machine, &detail, given).await?;
-            // The wait for the compilers begins when this host has applied that.
-            of.until_current(by.deadline()).await.map(|()| digest)?
+            let given = machine.give_module(
+                requester.directory,
+                &module,
+                beginning::limits_of(machine)?.limits,
+                requester.timeout,
+            );
+            let digest = requester.audited("module.upload", &request.machine, &detail, given).await?;
+            // The activation waits for the compilers only if this host has applied the upload.
+            machine.until_current(requester.deadline()).await.map(|()| digest)?
         }
     };
-    // The activation may wait long for the compiler. If its revision is canceled meanwhile, it must not undo the next one.
-    let of = &of.in_turn(&by.who).await?;
-    let activated = of.activate_module(digest, &asked, by.host.initial_limits(), by.timeout);
-    let (action, to) = if asked.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
-    let detail = format!("{to}{}", of.module_label(digest)?);
-    Ok((digest, by.audited(action, &asked.machine, &detail, activated).await?))
+    // The activation may wait long for the compiler. If its revision is canceled meanwhile, it must not undo the next
+    // one.
+    let machine = &machine.in_turn(&requester.who).await?;
+    let activated = machine.activate_module(digest, &request, requester.host.initial_limits(), requester.timeout);
+    let (action, to) = if request.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
+    let detail = format!("{to}{}", machine.module_label(digest)?);
+    Ok((digest, requester.audited(action, &request.machine, &detail, activated).await?))
 }
 
-/// Returns to the module that was active before. Returns which that is, and the machine's answer.
-pub async fn roll_back(of: &Named, by: &Requester<'_>, asked: RollbackModule) -> Result<(Digest, RolledBack), Refusal> {
-    let RollbackModule { machine, discard_since_activation, from_digest } = asked;
-    of.check_not_halted()?;
-    let (to, rollback) = of.plan_rollback(&from_digest, discard_since_activation, by.timeout).await?;
+/// Returns to the module that was active before. Returns that module's digest, and the machine's answer.
+pub async fn roll_back(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: RollbackModule,
+) -> Result<(Digest, RolledBack), Refusal> {
+    let RollbackModule { machine: machine_name, discard_since_activation, from_digest } = request;
+    machine.check_not_halted()?;
+    let (to, rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
     let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
-    let detail = format!("to {}{discards}", of.module_label(to)?);
-    let (index, reply) = by.audited("module.rollback", &machine, &detail, of.change(rollback, by.deadline())).await?;
+    let detail = format!("to {}{discards}", machine.module_label(to)?);
+    let (index, reply) = requester
+        .audited("module.rollback", &machine_name, &detail, machine.change(rollback, requester.deadline()))
+        .await?;
     let done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     Ok((to, RolledBack { index, ..done }))
 }
 
 /// Removes one module.
-pub async fn remove(of: &Named, by: &Requester<'_>, asked: RemoveModule) -> Result<RemovedModules, Refusal> {
-    of.check_not_halted()?;
-    let digest = of.find(by.timeout, || of.module_by_name(&asked.module)).await?;
+pub async fn remove(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: RemoveModule,
+) -> Result<RemovedModules, Refusal> {
+    machine.check_not_halted()?;
+    let digest = machine.find(requester.timeout, || machine.module_by_name(&request.module)).await?;
     let remove = Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() };
-    let detail = of.module_label(digest)?;
-    by.audited("module.remove", &asked.machine, &detail, of.remove_modules(remove, by.deadline())).await
+    let detail = machine.module_label(digest)?;
+    requester
+        .audited("module.remove", &request.machine, &detail, machine.remove_modules(remove, requester.deadline()))
+        .await
 }
 
 /// Removes the modules that are not to be kept, or only lists them.
-pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Result<RemovedModules, Refusal> {
-    let PruneModules { machine, keep, rollbacks, name, dry_run } = asked;
-    of.check_not_halted()?;
+pub async fn prune(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: PruneModules,
+) -> Result<RemovedModules, Refusal> {
+    let PruneModules { machine: machine_name, keep, rollbacks, name, dry_run } = request;
+    machine.check_not_halted()?;
     // The name would be replicated: limit its length.
     if name.len() > NAME_BYTES_SHOWN_MAX {
         return Err(Refusal::bad_call("`name` is longer than any module's name"));
     }
     let remove = Remove { digest: Bytes::new(), keep, rollbacks, name };
     if dry_run {
-        return read_blocking(|| of.reader.unneeded_modules(&remove));
+        return read_blocking(|| machine.reader.unneeded_modules(&remove));
     }
     let rollbacks = rollbacks.map_or_else(|| "all".to_owned(), |count| count.to_string());
     let detail = format!("uploads kept: {keep}, rollbacks kept: {rollbacks}");
-    by.audited("module.prune", &machine, &detail, of.prune_modules(remove, by.deadline())).await
+    requester.audited("module.prune", &machine_name, &detail, machine.prune_modules(remove, requester.deadline())).await
 }
 
 /// A module for a trial, with the limits, the time and the entropy of an activation now.
@@ -185,21 +218,25 @@ pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
 }
 
 /// Catches up if this host knows no active module, which a rehearsal needs.
-pub async fn prepare_rehearsal(of: &Named) -> Result<(), Refusal> {
-    if of.reader.active().is_none() {
-        of.catch_up(None).await?;
+pub async fn prepare_rehearsal(machine: &Named) -> Result<(), Refusal> {
+    if machine.reader.active().is_none() {
+        machine.catch_up(None).await?;
     }
     Ok(())
 }
 
 /// The active module. With `catches_up`, no activation that was acknowledged before is missed.
-pub async fn active(of: &Named, by: &Requester<'_>, catches_up: bool) -> Result<Arc<ActiveModule>, Refusal> {
-    of.group.until_first_state(by.deadline()).await?;
-    of.until_set_up(by.deadline()).await?;
+pub async fn active(
+    machine: &Named,
+    requester: &Requester<'_>,
+    catches_up: bool,
+) -> Result<Arc<ActiveModule>, Refusal> {
+    machine.group.until_first_state(requester.deadline()).await?;
+    machine.until_set_up(requester.deadline()).await?;
     if catches_up {
-        of.catch_up(by.timeout).await?;
+        machine.catch_up(requester.timeout).await?;
     }
-    of.find(by.timeout, || of.reader.active().ok_or_else(Refusal::no_module)).await
+    machine.find(requester.timeout, || machine.reader.active().ok_or_else(Refusal::no_module)).await
 }
 
 /// Describes a module for clients; `active` says whether it is the active one.

@@ -34,11 +34,11 @@ pub async fn of_cluster(machines: &Machines, visible: impl Fn(&str) -> bool) -> 
     let records = directory.machines.values().filter(|record| record.group != DIRECTORY_GROUP && visible(&record.name));
     let (here, elsewhere): (Vec<_>, Vec<_>) = records.partition(|record| has_replica(record, host.id()));
     let mut services = of_groups(machines, &here.iter().map(|record| record.group).collect());
-    let asked = host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).filter_map(|id| {
+    let calls = host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).filter_map(|id| {
         let groups: Vec<u64> = elsewhere.iter().filter(|one| one.voters.contains(&id)).map(|one| one.group).collect();
         (!groups.is_empty()).then(|| Call::to(host, id).services(ServicesRequest { groups }))
     });
-    let answers = futures::future::join_all(asked.collect::<Vec<_>>()).await;
+    let answers = futures::future::join_all(calls.collect::<Vec<_>>()).await;
     services.extend(answers.into_iter().flatten().flat_map(|reply| reply.services));
     let mut digests = BTreeSet::new();
     services.retain(|service| digests.insert(service.digest.clone()));

@@ -1,12 +1,16 @@
 //! Removes modules from the directory when no machine, rollout or template needs them any more.
 //!
 //! The directory does not know which machines have a module. So its leader asks all hosts, and removes a module in two
-//! steps. First it retires the module: who needs it from then on stores it again. Machines may still get it by writes that
-//! began before. Therefore the leader waits until all hosts know of the retirement and such writes have ended. If all hosts
-//! then still say that no machine needs the module, it is removed.
+//! steps:
 //!
-//! A machine needs a module as long as its log has the entry that removed it. After an operator's removal, the log is given up
-//! if that frees enough. The removals of routine activations only make ordinary snapshots due, so the recent past stays.
+//! 1. It *retires* the module. From then on, whoever needs the module stores it again.
+//! 2. Writes that began before the retirement may still give the module to a machine. So the leader waits until all
+//!    hosts know of the retirement, and such writes have ended. If all hosts then still say that no machine needs the
+//!    module, it is removed.
+//!
+//! A machine needs a module as long as its log has the entry that removed it, because a replay of the log would use the
+//! module. After an operator's removal, the log is compacted at once if that frees enough space. The removals by
+//! routine activations only make ordinary snapshots due, so that the recent part of the log stays.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +42,7 @@ const COMPILED_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of modules that a machine's activations remove between two snapshots. Its log needs up to twice as many.
 const PRUNED_PER_SNAPSHOT: usize = 8;
 
-/// Since when all hosts have known that a module was retired by an entry.
+/// For each module and the index of the entry that has retired it: since when all hosts have known of that entry.
 type Known = BTreeMap<(Digest, Index), Instant>;
 
 /// Whether a snapshot is due, so that the machine's log stops needing removed modules.
@@ -49,7 +53,8 @@ pub(crate) fn is_snapshot_due(machine: &Machine) -> bool {
 
 /// The modules that a replica has, and those that activations in its log have removed.
 fn needed_by(machine: &Machine) -> Vec<Digest> {
-    // In this order, none is missed that is being removed.
+    // The present modules are read first. A module that is removed between the two reads is then in at least one of the
+    // lists.
     let mut needed = machine.reader.module_digests().to_vec();
     needed.extend(machine.reader.modules_pruned_from(machine.group.positions.first.get()));
     needed
@@ -61,12 +66,12 @@ pub async fn remove_compiled(machines: Arc<Machines>) {
     loop {
         beat::wait(machines.scan_interval(COMPILED_INTERVAL)).await;
         let directory = machines.shared().host.directory.current();
-        // Hosts of earlier releases do not have a module compiled again before they propose its entry.
-        let Some(all) =
-            machines.trial_room.all_machines().filter(|_| directory.supports(ClusterFeature::ChunkedStates))
-        else {
+        let Some(all) = machines.trial_room.all_machines() else { continue };
+        // Hosts of earlier releases do not have a module compiled again before they propose its entry, so its code must
+        // stay.
+        if !directory.supports(ClusterFeature::ChunkedStates) {
             continue;
-        };
+        }
         let compiler = machines.compiler().clone();
         let remove = move || {
             in_use.unused(&all, &directory).iter().for_each(|digest| compiler.forget(digest));
@@ -79,25 +84,28 @@ pub async fn remove_compiled(machines: Arc<Machines>) {
 /// Removes unneeded modules while this host leads the directory, as long as the host runs.
 pub async fn remove_from_directory(machines: Arc<Machines>) {
     let host = machines.shared().host.clone();
-    // No write takes longer, and each of a host's calls may begin with another one.
-    let in_flight = host.settings.requests.timeout_max * 2;
-    let mut known = Known::new();
-    let mut told = None;
+    // The longest time for which a write may be in flight: no call takes longer than `timeout_max`, and a call that a
+    // host makes for a client may begin with another such call.
+    let in_flight_time_max = host.settings.requests.timeout_max * 2;
+    let mut retirements = Known::new();
+    let mut logged_failure = None;
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
         if !machines.directory().group.leads() {
-            known.clear();
+            retirements.clear();
             continue;
         }
-        let why = remove(&machines, &mut known, in_flight).await.err().map(|error| chain(&*error));
-        if let Some(why) = why.as_ref().filter(|why| Some(*why) != told.as_ref()) {
+        let why = remove(&machines, &mut retirements, in_flight_time_max).await.err().map(|error| chain(&*error));
+        if let Some(why) = why.as_ref().filter(|why| Some(*why) != logged_failure.as_ref()) {
             tracing::info!(why, "removed modules stay on the hosts' disks for now");
         }
-        told = why;
+        logged_failure = why;
     }
 }
 
-async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> anyhow::Result<()> {
+/// One round of the cleanup: retires the modules that no host needs, and removes those that all hosts have known as
+/// retired for `in_flight_time_max`.
+async fn remove(machines: &Machines, retirements: &mut Known, in_flight_time_max: Duration) -> anyhow::Result<()> {
     let state = machines.shared().host.directory.current();
     let directory = &machines.directory().writes;
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
@@ -110,19 +118,22 @@ async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> 
     }
     let hosts = state.present().filter(|host| host.state() != Standing::Invited);
     let answers = futures::future::try_join_all(hosts.map(|host| needed_on(machines, host.id, &unneeded))).await?;
-    let all_know = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
+    let lowest_directory_index = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
     for answer in answers {
         unneeded = &unneeded - &decoded(&answer.digests)?;
     }
-    known.retain(|(digest, _), _| unneeded.contains(digest));
+    retirements.retain(|(digest, _), _| unneeded.contains(digest));
     for digest in unneeded {
         let Some(module) = state.modules.get(&digest) else { continue };
         let retired = module.retired;
-        let mut is_over = || known.entry((digest, retired)).or_insert_with(Instant::now).elapsed() >= in_flight;
-        if retired == 0 || (all_know >= retired && is_over()) {
+        let is_retired = retired != 0;
+        let mut have_writes_ended =
+            || retirements.entry((digest, retired)).or_insert_with(Instant::now).elapsed() >= in_flight_time_max;
+        // The same command retires a module if its `retired` is 0, and otherwise removes it.
+        if !is_retired || (lowest_directory_index >= retired && have_writes_ended()) {
             let remove = RemoveModule { digest: digest.0.to_vec().into(), retired };
             directory.submit(command(Body::RemoveModule(remove)), directory.deadline(None)).await?;
-            if retired > 0 {
+            if is_retired {
                 tracing::info!(%digest, bytes = module.size, "a module that no machine needs was removed");
             }
         }
@@ -130,9 +141,14 @@ async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> 
     Ok(())
 }
 
-async fn needed_on(machines: &Machines, id: NodeId, asked: &BTreeSet<Digest>) -> anyhow::Result<NeededModulesReply> {
+/// Asks the host `id`, which may be this one, which of the `candidates` it needs.
+async fn needed_on(
+    machines: &Machines,
+    id: NodeId,
+    candidates: &BTreeSet<Digest>,
+) -> anyhow::Result<NeededModulesReply> {
     let host = &machines.shared().host;
-    let request = NeededModulesRequest { digests: encoded(asked) };
+    let request = NeededModulesRequest { digests: encoded(candidates) };
     if id == host.id() {
         return Ok(needed_here(machines, request).await?);
     }
@@ -140,14 +156,17 @@ async fn needed_on(machines: &Machines, id: NodeId, asked: &BTreeSet<Digest>) ->
     reply.with_context(|| format!("host {id} does not tell which modules it needs"))
 }
 
-/// Which of these modules the machines on this host need, or may need: if a machine does not run, or may apply entries again
-/// from a time when it had other modules, it may need any.
+/// Answers which of the requested modules the machines on this host need.
+///
+/// When in doubt, the answer is all of them. That is so while a backup is being restored here, while a machine with
+/// data here does not run or has not applied its log, and while a machine's log reaches back to before an operator
+/// removed modules.
 pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> Result<NeededModulesReply, Refusal> {
     let host = &machines.shared().host;
-    let asked = decoded(&request.digests)?;
+    let candidates = decoded(&request.digests)?;
     let state = host.directory.current();
     let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
-    let bytes: u64 = asked.iter().map(size).sum();
+    let candidate_bytes: u64 = candidates.iter().map(size).sum();
     let restores = || fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
     let mut may_need_any = tokio::task::block_in_place(|| restores().is_ok_and(|mut backups| backups.next().is_some()));
     let mut digests = BTreeSet::new();
@@ -158,15 +177,17 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
         };
         // If any may be needed, nothing is removed, and there is no reason to wait.
         may_need_any = may_need_any || !has_applied_all(&machine).await;
-        digests.extend(needed_by(&machine).into_iter().filter(|digest| asked.contains(digest)));
+        digests.extend(needed_by(&machine).into_iter().filter(|digest| candidates.contains(digest)));
         if machine.group.positions.first.get() <= machine.reader.modules_removed() {
+            // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it only
+            // if the modules are large compared with the log's limit or with the database.
             may_need_any = true;
-            if bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {
+            if candidate_bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {
                 machine.group.snapshots.forget();
             }
         }
     }
-    let digests = encoded(if may_need_any { &asked } else { &digests });
+    let digests = encoded(if may_need_any { &candidates } else { &digests });
     Ok(NeededModulesReply { directory_index: state.index, digests })
 }
 

@@ -1,13 +1,15 @@
-//! Which leaderships a host hands to which others, from what each has said of its own.
+//! Chooses which leaderships this host hands to which other hosts, from the numbers of groups and the loads that all
+//! have reported.
 
 use rand::{Rng, RngExt as _, seq::SliceRandom as _};
 use telegraft_raft::NodeId;
 use telegraft_server_member::host::leading::Led;
 
-/// The difference between two hosts that is left alone, unless a tenth of the larger number is more. So in a cluster with few
-/// machines, the leaders stay where an operator has put them.
+/// The difference between two hosts' numbers of led groups that is tolerated, or a tenth of the larger number if that
+/// is more. So in a cluster with few machines, the leaders stay where an operator has put them.
 const DIFFERENCE_MAX: u32 = 4;
-/// The same for their loads, in entries a second, unless a quarter of the larger load is more.
+/// The difference between two hosts' loads that is tolerated, in entries a second, or a quarter of the larger load if
+/// that is more.
 const LOAD_DIFFERENCE_MAX: u32 = 200;
 /// Entries a second from which a group is busy.
 const BUSY: u32 = 10;
@@ -16,7 +18,7 @@ const TRANSFERS_MAX: u32 = 64;
 
 /// What a host knows at the beginning of an interval.
 pub struct Round {
-    /// What it leads.
+    /// What this host leads.
     pub own: Led,
     /// What the hosts that may get leaderships lead.
     pub others: Vec<(NodeId, Led)>,
@@ -25,14 +27,16 @@ pub struct Round {
 }
 
 impl Round {
-    /// Chooses among the groups that are `led`, each after its entries a second. Returns those that move, with their new leaders.
+    /// Chooses the groups whose leadership moves, and returns them with their new leaders. `led` has the groups that
+    /// this host leads, each with its rate of entries a second. `votes` says whether a host is a voter of a group.
     pub fn choose<G>(
         mut self,
         mut led: Vec<(u32, G)>,
         votes: impl Fn(&G, NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Vec<(G, NodeId)> {
-        // A group or a host that refuses must not be the only one that is tried. Busy groups come first.
+        // The order is random, so that a group or a host that refuses is not the only one that is ever tried. The sort
+        // is stable, and only puts the busy groups first.
         led.shuffle(rng);
         led.sort_by_key(|(rate, _)| *rate < BUSY);
         self.others.shuffle(rng);
@@ -67,12 +71,13 @@ struct Handover {
     moves_busy: bool,
     /// Number of groups that are still to move because of the hosts' numbers of them.
     surplus: u32,
+    /// Number of groups that have been chosen so far.
     taken: u32,
 }
 
 impl Handover {
-    /// Whether a group with so many entries a second should move. A busy one moves only if that makes the loads clearly more
-    /// even, so that it does not move back.
+    /// Whether a group with so many entries a second should move. A busy one moves only if that makes the loads clearly
+    /// more even, so that it does not move back.
     fn wants(&self, rate: u32) -> bool {
         if self.taken >= TRANSFERS_MAX || self.theirs.groups == u32::MAX {
             return false;
@@ -85,15 +90,21 @@ impl Handover {
         self.moves_busy && is_uneven && rate <= difference / 3 * 2
     }
 
+    /// Updates the counts and loads for a group with this rate that has been chosen.
     fn take(&mut self, rate: u32) {
         self.own = Led { groups: self.own.groups.saturating_sub(1), load: self.own.load.saturating_sub(rate) };
         self.theirs.load = self.theirs.load.saturating_add(rate);
-        (self.surplus, self.taken) = (self.surplus.saturating_sub(1), self.taken + 1);
+        self.surplus = self.surplus.saturating_sub(1);
+        self.taken += 1;
     }
 }
 
-/// How many of its `own` leaderships a host hands to one with `theirs` now, which votes in `shared` of these groups. With three replicas,
-/// all hosts together hand over less than the difference, however many they are: the numbers are a moment old. A part of one group is a chance.
+/// How many leaderships a host that leads `own` groups hands over now, to a host that leads `theirs`. `shared` counts
+/// the led groups in which that other host votes.
+///
+/// The result is a quarter of the difference, times the fraction of the groups that are shared. Several hosts decide at
+/// once, from numbers that are a moment old. With three replicas, this keeps their sum below the difference, however
+/// many hosts there are. A result below 1 is taken as the probability of handing over one group.
 fn surplus(own: u32, theirs: u32, shared: impl FnOnce() -> usize, rng: &mut impl Rng) -> u32 {
     let difference = own.saturating_sub(theirs);
     if difference <= DIFFERENCE_MAX.max(own / 10) {

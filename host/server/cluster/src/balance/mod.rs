@@ -1,6 +1,6 @@
-//! Spreads the leaders of the machines over the hosts. Each host tells the others how many groups it leads, and how many entries a
-//! second these have. One with clearly more of either hands some over. Without this, the host that was restarted last would lead
-//! none.
+//! Spreads the leaders of the machines over the hosts. Each host tells the others how many groups it leads, and how
+//! many entries a second these have. One with clearly more of either hands some over. Without this, the host that was
+//! restarted last would lead none.
 
 pub mod choice;
 
@@ -71,6 +71,7 @@ pub async fn spread(machines: Arc<Machines>) {
         let load = led.iter().map(|replica| rates.of(replica)).fold(0, u32::saturating_add);
         let own = Led { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
         host.leading.counted(Led { load: if rates.are_known { load } else { u32::MAX }, ..own });
+        // Ticks are stretched because some host has too many groups awake.
         if host.peers.stretch() > 1 {
             // Each transfer would wake another group.
             continue;
@@ -85,7 +86,8 @@ pub async fn spread(machines: Arc<Machines>) {
         };
         let led = led.into_iter().map(|replica| (rates.of(&replica), replica)).collect();
         let transfers = Round { own, others, moves_busy }.choose(led, votes, &mut rand::rng());
-        // All at once would delay the calls of other machines.
+        // The transfers are spread over half of the interval. All at once, they would delay the calls of other
+        // machines.
         let pause = INTERVAL / 2 / u32::try_from(transfers.len()).unwrap_or(u32::MAX).max(1);
         let offers = (0..).zip(transfers).map(|(number, (replica, id))| async move {
             tokio::time::sleep(pause * number).await;

@@ -1,5 +1,5 @@
-//! The replicas that this host has seen failing. Owns when a failure is reported to the planner, and for how long a machine should
-//! not come back to a host on which it has failed. Uses no clock.
+//! The replicas that this host has seen failing. Owns when a failure is reported to the planner, and for how long a
+//! machine should not come back to a host on which it has failed. Uses no clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,9 +11,11 @@ use telegraft_raft::NodeId;
 
 use super::tally::Tally;
 
-/// The part of `heal.after` for which a replica must fail to be reported: a fifth. A start also fails while a module is fetched.
+/// A replica must fail for a fifth of `heal.after` to be reported. Shorter failures are normal: for example, a start
+/// fails while a module is being fetched.
 const PATIENCE_PART: u32 = 5;
-/// How many times as long a replica may take that is catching up. Its successor would have to copy everything.
+/// A replica that is catching up gets this many times as long as one that fails, because its successor would have to
+/// copy everything.
 const RECOVERY_FACTOR: u32 = 6;
 /// How many times `heal.after` a failure is remembered. Otherwise a replica would alternate between two hosts.
 pub(super) const MEMORY_FACTOR: u32 = 6;
@@ -48,6 +50,7 @@ pub(super) enum Placement {
     Dropped,
 }
 
+/// The history of one replica that fails, or has failed.
 struct Record {
     cause: Cause,
     tally: Tally,
@@ -58,10 +61,12 @@ struct Record {
 }
 
 impl Record {
+    /// For how long the failure is remembered, where `after` is `heal.after`. The time doubles with each comeback.
     fn memory(&self, after: Duration) -> Duration {
         after.saturating_mul(MEMORY_FACTOR << self.comebacks.min(DOUBLINGS_MAX))
     }
 
+    /// How the failure is reported to the planner. `None` if it is not: it is too short so far, or was too long ago.
     fn stage(&self, after: Duration) -> Option<Stage> {
         if let Some(replaced_for) = self.replaced_for {
             (replaced_for < self.memory(after)).then_some(Stage::Past)
@@ -72,13 +77,20 @@ impl Record {
         }
     }
 
-    /// Lets `time` pass. Returns whether the record is still needed.
-    fn advance(&mut self, time: Duration, after: Duration, seen: Option<Observation>, placement: Placement) -> bool {
+    /// Lets `time` pass. `observation` is `None` if the replica works or is gone. Returns whether the record is still
+    /// needed.
+    fn advance(
+        &mut self,
+        time: Duration,
+        after: Duration,
+        observation: Option<Observation>,
+        placement: Placement,
+    ) -> bool {
         if placement == Placement::Dropped {
             return false;
         }
         let has_failed = self.replaced_for.is_some() || self.stage(after).is_some();
-        if placement == Placement::Replaced && has_failed && seen.is_none() {
+        if placement == Placement::Replaced && has_failed && observation.is_none() {
             let replaced_for = self.replaced_for.unwrap_or_default() + time;
             self.replaced_for = Some(replaced_for);
             self.tally = Tally::new(after);
@@ -88,7 +100,7 @@ impl Record {
         if self.replaced_for.take().is_some() {
             self.comebacks += 1;
         }
-        match seen {
+        match observation {
             Some(Observation::Fails(cause)) => {
                 self.cause = cause;
                 self.tally.advance(time, true);

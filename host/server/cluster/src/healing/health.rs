@@ -1,5 +1,5 @@
-//! The troubles of this host as a whole. `telegraft status` prints this list, and the planner gets its worst entry, so both know
-//! the same. Owns what each trouble means for new replicas.
+//! The troubles of this host as a whole. `telegraft status` prints this list, and the planner gets its worst entry, so
+//! both know the same. Owns what each trouble means for new replicas.
 
 use telegraft_ports::overdue::Work;
 use telegraft_proto::internal::HostHealth;
@@ -48,13 +48,14 @@ pub fn troubles(host: &HostState, damage: &Damage) -> Vec<HostTrouble> {
     troubles
 }
 
-/// This host's health: that of its [`troubles`], and of what `telegraft status` says with its machines and among its notes.
+/// This host's health for the planner: the worst of its [`troubles`], and of the problems that `telegraft status` lists
+/// elsewhere, such as a refusal by its peers, a quarantined replica, recent damage, or a shortage of memory.
 pub(super) fn of_this_host(machines: &Machines) -> HostHealth {
     let Shared { host, damage, .. } = machines.shared();
     let is_refused = host.peers.shut_out().is_some() || certificate_names::trouble(host).is_some();
     let has_quarantine = machines.replicas().iter().any(|replica| replica.group.status.has_forked());
-    let memory = host.settings.heal.after.saturating_mul(MEMORY_FACTOR);
-    let had_damage = damage.last_found().is_some_and(|found_at| found_at.elapsed() < memory);
+    let retention = host.settings.heal.after.saturating_mul(MEMORY_FACTOR);
+    let had_damage = damage.last_found().is_some_and(|found_at| found_at.elapsed() < retention);
     let health = if is_refused || has_quarantine || host.leading.is_stopping() {
         HostHealth::Unfit
     } else if had_damage || pressure::warning().is_some() {

@@ -1,5 +1,5 @@
-//! Restores the cluster's redundancy without an operator. Every host watches the hosts and replicas that it can see, and the
-//! directory's leader collects that and runs the planner. While all is well, it asks no other host.
+//! Restores the cluster's redundancy without an operator. Every host watches the hosts and replicas that it can see,
+//! and the directory's leader collects that and runs the planner. While all is well, it asks no other host.
 //!
 //! | file | owns |
 //! |---|---|

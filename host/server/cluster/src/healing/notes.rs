@@ -34,7 +34,7 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
     notes.extend(describe_zones(host, &state));
     notes.extend(describe_newest_move(host, &state));
     notes.extend(describe_single_replicas(&state));
-    // Such a host may be unable to confirm the caller's token, and to say so itself.
+    // A host with a stalled disk may be unable to confirm the caller's token, and so cannot report the stall itself.
     let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
     notes.extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
     if !state.supports(ClusterFeature::Healing) && state.active().any(|one| host.is_missed(one.id)) {
@@ -43,11 +43,13 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
     notes
 }
 
-/// The machines whose majority is in one zone although it need not be. A lost host counts as a place for them once it is back.
+/// The machines whose majority is in one zone although it need not be. A lost host counts as a place for them once it
+/// is back.
 pub(super) fn in_one_zone<'s>(host: &HostState, state: &'s State) -> Vec<&'s MachineRecord> {
     goal::in_one_zone(state, |id| !state.lost_hosts.contains(&id) || !host.is_missed(id))
 }
 
+/// The note about machines that have a majority of their voters in one zone. `None` if there are none.
 fn describe_zones(host: &HostState, state: &State) -> Option<String> {
     let named = name_first(in_one_zone(host, state).into_iter())?;
     let after = format_duration(host.settings.heal.after);
@@ -58,6 +60,8 @@ fn describe_zones(host: &HostState, state: &State) -> Option<String> {
     ))
 }
 
+/// The note about the newest move that the cluster has made by itself. `None` if there was none within
+/// [`MENTIONED_FOR`].
 fn describe_newest_move(host: &HostState, state: &State) -> Option<String> {
     let newest = state.newest_move()?;
     let age = Duration::from_secs(host.clock.now_us().saturating_sub(newest.time_us) / 1_000_000);
@@ -71,7 +75,7 @@ fn describe_newest_move(host: &HostState, state: &State) -> Option<String> {
     })
 }
 
-/// The first of these machines, and the number of the others. `None` if there is none.
+/// Names the first of these machines, and counts the others: "chat and 3 more". `None` if there are none.
 fn name_first<'s>(mut machines: impl Iterator<Item = &'s MachineRecord>) -> Option<String> {
     let first = machines.next()?;
     let name = if first.group == DIRECTORY_GROUP { "the directory" } else { first.name.as_str() };
@@ -86,14 +90,15 @@ fn name_some(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) -> Option
     name_first(state.named("", None).map(|machine| &**machine).filter(|machine| is_meant(machine)))
 }
 
+/// The note about a lost host that is still missing, with the machines that have not been moved off it.
 fn describe_loss(state: &State, id: NodeId) -> String {
-    if let Some(ended) = name_some(state, |machine| machine.voters == [id]) {
+    if let Some(unrecoverable) = name_some(state, |machine| machine.voters == [id]) {
         return format!(
-            "host {id} is lost, and has the only replica of {ended}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
+            "host {id} is lost, and has the only replica of {unrecoverable}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
         );
     }
-    let except = name_some(state, |machine| machine.voters.contains(&id)).map(|left| {
-        format!(", so far except for {left}: each needs its majority, and a further healthy host with disk space")
+    let except = name_some(state, |machine| machine.voters.contains(&id)).map(|remaining| {
+        format!(", so far except for {remaining}: each needs its majority, and a further healthy host with disk space")
     });
     format!(
         "host {id} is lost, and its replicas go to other hosts{}. If it will not return, add a host and run `telegraft cluster remove {id}`; see docs/operating/healing.md",
@@ -101,8 +106,9 @@ fn describe_loss(state: &State, id: NodeId) -> String {
     )
 }
 
-/// In a cluster of one host, this would be no news.
+/// The note about machines that have only one replica. A cluster of one host gets none, since it has no alternative.
 fn describe_single_replicas(state: &State) -> Option<String> {
+    // Returns unless there is a second active host.
     state.active().nth(1)?;
     let runs = |machine: &MachineRecord| machine.voters.iter().any(|id| !state.lost_hosts.contains(id));
     let single = name_some(state, |machine| machine.replicas == 1 && !is_everywhere(machine) && runs(machine))?;

@@ -1,5 +1,5 @@
-//! For how long each host has been gone, back, or low on disk space. Owns the times after which healing acts on that. Every host
-//! keeps count, so a new leader of the directory need not begin again.
+//! For how long each host has been gone, back, or low on disk space. Owns the times after which healing acts on that.
+//! Every host keeps count, so a new leader of the directory need not begin again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,13 +11,14 @@ use telegraft_raft::NodeId;
 
 use super::tally::Tally;
 
-/// The part of `heal.after` within which hosts vanish together, and for which a host must be low on space: a fifth.
+/// A fifth of `heal.after`: outages whose lengths differ by no more count as having begun together, and a host must be
+/// low on space for so long to count as filling up.
 const SHORT_PART: u32 = 5;
-/// How many times as long healing waits if many hosts have vanished together. They have probably lost their network or power, and
-/// the others would copy much for nothing.
+/// How many times as long healing waits if many hosts have vanished together. They have probably lost their network or
+/// power, and the others would copy much for nothing.
 const MANY_FACTOR: u32 = 6;
 
-/// One look at an active host.
+/// The state of an active host at one check.
 pub(super) struct Sighting {
     pub id: NodeId,
     /// Whether it is down or stalled.
@@ -63,6 +64,7 @@ impl Presence {
         for Sighting { id, is_missed, is_low_on_space, return_count } in sightings {
             let unknown = HostTimes { outages: Tally::new(self.after), low_for: None, return_count };
             let mut times = before.remove(&id).unwrap_or(unknown);
+            // The host has reconnected since the last check, so it had an outage, even if no check has seen it.
             if times.return_count != return_count && !time.is_zero() {
                 times.outages.add_unseen_failure();
             }
@@ -77,33 +79,41 @@ impl Presence {
         }
     }
 
-    /// The hosts that have been missed for long enough to be `lost` too.
+    /// The hosts that should now be declared lost, with the reason for each. Those that are `lost` already are left
+    /// out.
+    ///
+    /// A host is lost after one outage of `heal.after`, or after several that add up to that. If more than a third of
+    /// the hosts, and more than one, fail in the same way, they get [`MANY_FACTOR`] times as long.
     pub fn gone(&self, lost: &BTreeSet<NodeId>) -> Vec<(NodeId, Absence)> {
-        let counted: Vec<(NodeId, Tally)> =
+        let candidates: Vec<(NodeId, Tally)> =
             self.hosts.iter().filter(|(id, _)| !lost.contains(*id)).map(|(id, times)| (*id, times.outages)).collect();
-        let patience = |hosts_alike: usize| {
-            let are_many = hosts_alike > (counted.len() / 3).max(1);
-            self.after.saturating_mul(if are_many { MANY_FACTOR } else { 1 })
+        let time_limit = |similar_hosts: usize| {
+            let is_mass_outage = similar_hosts > (candidates.len() / 3).max(1);
+            self.after.saturating_mul(if is_mass_outage { MANY_FACTOR } else { 1 })
         };
-        let vanished_with = |length: Duration| {
-            let lengths = counted.iter().filter_map(|(_, outages)| outages.failing_for());
+        // The number of hosts whose present outages have about this length, and so began together.
+        let count_simultaneous = |length: Duration| {
+            let lengths = candidates.iter().filter_map(|(_, outages)| outages.failing_for());
             lengths.filter(|other| other.abs_diff(length) <= self.after / SHORT_PART).count()
         };
-        // If half of the hosts keep failing, they share the cause, and no host is better than another. Their sums do not grow in
-        // step, so the first host to reach the limit must not look like the only one.
+        // If half of the hosts keep failing, they share the cause, and no host is better than another. Their sums do
+        // not grow in step, so the first host to reach the limit must not look like the only one.
         let unstable_count = self.select(|times| times.outages.is_unstable()).len();
-        let sums_count = 2 * unstable_count < self.hosts.len();
+        let may_sum_outages = 2 * unstable_count < self.hosts.len();
         let absence = |outages: &Tally| match outages.failing_for() {
-            Some(length) if length >= patience(vanished_with(length)) => Some(Absence::Missed(length)),
+            // The present outage is long enough by itself.
+            Some(length) if length >= time_limit(count_simultaneous(length)) => Some(Absence::Missed(length)),
+            // The outages that have ended are long enough together, whether or not the host is up now.
             _ if outages.is_flapping() => {
-                (sums_count && outages.total() >= patience(unstable_count)).then_some(Absence::Flapping)
+                (may_sum_outages && outages.total() >= time_limit(unstable_count)).then_some(Absence::Flapping)
             }
-            Some(length) if sums_count && outages.total() >= patience(vanished_with(length)) => {
+            // The present outage is long enough together with earlier ones.
+            Some(length) if may_sum_outages && outages.total() >= time_limit(count_simultaneous(length)) => {
                 Some(Absence::Missed(outages.total()))
             }
             _ => None,
         };
-        counted.iter().filter_map(|(id, outages)| Some((*id, absence(outages)?))).collect()
+        candidates.iter().filter_map(|(id, outages)| Some((*id, absence(outages)?))).collect()
     }
 
     /// The hosts that have been missed for `heal.after`, in one outage or in many.
@@ -111,8 +121,9 @@ impl Presence {
         self.select(|times| times.outages.is_lasting()).into_iter().collect()
     }
 
-    /// What the planner must know. Of the `owed` hosts it gets those that can take their share: one that is low on space would
-    /// count as served without any.
+    /// The history of the hosts, for the planner. `owed` are the hosts that are still owed their share of replicas. The
+    /// planner hears only of those that can take it now: a host that is low on space would count as served without
+    /// getting any.
     pub fn history(&self, owed: &BTreeSet<NodeId>, is_upgrading: bool) -> HostHistory {
         let receptive = self.select(|times| times.outages.is_steady() && times.low_for.is_none());
         HostHistory {
@@ -124,8 +135,8 @@ impl Presence {
         }
     }
 
-    fn select(&self, is_meant: impl Fn(&HostTimes) -> bool) -> BTreeSet<NodeId> {
-        self.hosts.iter().filter(|(_, times)| is_meant(times)).map(|(id, _)| *id).collect()
+    fn select(&self, predicate: impl Fn(&HostTimes) -> bool) -> BTreeSet<NodeId> {
+        self.hosts.iter().filter(|(_, times)| predicate(times)).map(|(id, _)| *id).collect()
     }
 }
 

@@ -1,5 +1,6 @@
-//! Checks whether replicas work: this host's own, and the others in the groups that it leads. Owns how old a commit may be that a
-//! replica has not stored or applied. Its age is counted in checks, so neither the rate of writes nor a pause of this host matters.
+//! Checks whether replicas work: this host's own, and the others in the groups that it leads. Owns how old a commit may
+//! be that a replica has not stored or applied. Its age is counted in checks, so neither the rate of writes nor a pause
+//! of this host matters.
 //!
 //! A check reads only what the groups have published, so it wakes none.
 
@@ -50,7 +51,8 @@ impl Lag {
         self.0.push_back(sample);
     }
 
-    /// The index that the replica must have by now.
+    /// The index that the replica must have by now: the commit index of [`INTERVALS_MAX`] checks ago. 0 if the replica
+    /// has not been behind for so long.
     fn due(&self) -> Index {
         self.0.iter().rev().nth(INTERVALS_MAX.into()).map_or(0, |sample| sample.commit)
     }
@@ -70,7 +72,8 @@ impl Lag {
     }
 }
 
-/// The replicas that were behind at the last check. For this host's own that means applying, and for the others storing.
+/// The replicas that were behind at the last check. For this host's own that means applying, and for the others
+/// storing.
 #[derive(Default)]
 pub(super) struct Progress(Mutex<BTreeMap<ReplicaId, Lag>>);
 
@@ -96,6 +99,7 @@ impl Progress {
         }
     }
 
+    /// Checks all replicas once. Returns the observations of those that do not work.
     fn check(&self, machines: &Machines) -> BTreeMap<ReplicaId, Observation> {
         let mut lags = self.0.lock();
         let mut check = Check {
@@ -160,6 +164,7 @@ struct Check<'m> {
 }
 
 impl Check<'_> {
+    /// Records the replicas that this host cannot start.
     fn failed_starts(&mut self) {
         for group in self.machines.all_failed().into_keys() {
             let crashes_host = self.machines.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
@@ -168,6 +173,7 @@ impl Check<'_> {
         }
     }
 
+    /// Records what is wrong with one of this host's running replicas, if anything is.
     fn own_replica(&mut self, group: &GroupState) {
         let replica = ReplicaId { group: group.id, host: self.host.id() };
         let observation = match group.status.now() {
@@ -190,6 +196,7 @@ impl Check<'_> {
         let observation = if is_behind { self.continue_lag(replica, Some(sample)).judge() } else { None };
         let due = group.positions.apply_due.get();
         let knows_commit = group.leader() != 0 || group.is_quiescent();
+        // A restarted replica counts as catching up at least until it has learned what was committed without it.
         if due != ALL_ENTRIES || knows_commit {
             let is_catching_up = sample.position < due || observation.is_some();
             group.positions.set_apply_due(if is_catching_up { sample.commit } else { 0 });
@@ -236,7 +243,8 @@ impl Check<'_> {
         group.change.set_late_voters(late_voters);
     }
 
-    /// Keeps the lag of a replica that is still behind.
+    /// Carries the lag of a replica that is still behind over to this check, and adds a sample to it. The lags of all
+    /// other replicas are dropped at the end of the check.
     fn continue_lag(&mut self, replica: ReplicaId, sample: Option<Sample>) -> &Lag {
         let mut lag = self.earlier_lags.remove(&replica).unwrap_or_default();
         if let Some(sample) = sample {
@@ -246,7 +254,8 @@ impl Check<'_> {
     }
 }
 
-/// A host that is down, stalled or in an upgrade is reported as such.
+/// Whether a peer can be expected to keep up with this host's logs. One that is down, stalled or on another engine
+/// cannot, and is reported for that reason instead.
 fn should_follow(host: &HostState, id: NodeId) -> bool {
     host.peer(id).is_some_and(|peer| peer.has_same_engine()) && !host.is_missed(id)
 }

@@ -17,9 +17,10 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::task::block_in_place;
 
 use super::survey;
-use crate::{levels::check_at_least, machines::Machines, requester::Requester};
+use crate::{levels::check_feature, machines::Machines, requester::Requester};
 
-/// Has the directory follow a plan, and waits until this host knows the result. Returns the number of machines that move.
+/// Has the directory follow a plan, and waits until this host knows the result. Returns the number of machines that
+/// move.
 pub(super) async fn follow(
     machines: &Machines,
     actor: Option<Actor>,
@@ -32,7 +33,8 @@ pub(super) async fn follow(
     BalancedReplicas::decode(reply).map(|reply| reply.moved).map_err(|e| Refusal::undecodable("the directory's", e))
 }
 
-/// Takes a survey for a change of hosts. Lost hosts that are up count as returned at once: the operator may rely on them.
+/// Takes a survey for a change of hosts. Lost hosts that are up count as returned at once: the operator may rely on
+/// them.
 async fn survey_for(
     machines: &Machines,
     actor: Option<Actor>,
@@ -49,7 +51,8 @@ async fn survey_for(
     Ok((directory.current(), survey))
 }
 
-/// Where the votes of a host go that is drained or removed. `None` if it has none, or if some hosts know no plans.
+/// Plans where the votes of the host `id` go when it is drained or removed. `None` if the host is not active, or if
+/// some hosts of the cluster know no plans yet.
 pub(crate) async fn vacate(
     machines: &Machines,
     actor: Option<Actor>,
@@ -78,18 +81,19 @@ pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline:
 }
 
 /// Pauses healing, or resumes it.
-pub async fn pause(machines: &Machines, by: &Requester<'_>, is_paused: bool) -> Result<(), Refusal> {
-    check_at_least(ClusterFeature::Healing.level(), machines.current_directory(by.deadline()).await?.level, "healing")?;
-    by.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
+pub async fn pause(machines: &Machines, requester: &Requester<'_>, is_paused: bool) -> Result<(), Refusal> {
+    check_feature(ClusterFeature::Healing, machines.current_directory(requester.deadline()).await?.level, "healing")?;
+    requester.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
 }
 
-/// Gives machines a number of replicas, unless they have it or it is 0. Says how many are not there yet.
+/// Sets the number of replicas of a machine, or of all machines of a prefix, and reports how many of them are still
+/// moving. With 0 replicas, the request changes nothing and only asks for that report.
 pub async fn set_replicas(
     machines: &Machines,
-    by: &Requester<'_>,
-    asked: SetMachineReplicas,
+    requester: &Requester<'_>,
+    request: SetMachineReplicas,
 ) -> Result<MachineReplicas, Refusal> {
-    let SetMachineReplicas { machines: selector, replicas } = asked;
+    let SetMachineReplicas { machines: selector, replicas } = request;
     if !matches!(replicas, 0 | 1 | 3 | 5) {
         return Err(Refusal::bad_call(format!("a machine has 1, 3 or 5 replicas, not {replicas}")));
     }
@@ -99,10 +103,10 @@ pub async fn set_replicas(
         )));
     }
     check_machines(&selector).map_err(Refusal::bad_call)?;
-    let state = machines.current_directory(by.deadline()).await?;
-    check_at_least(ClusterFeature::Healing.level(), state.level, "a change of the number of replicas")?;
+    let state = machines.current_directory(requester.deadline()).await?;
+    check_feature(ClusterFeature::Healing, state.level, "a change of the number of replicas")?;
     if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
-        return Err(by.host.unknown_machine(&selector));
+        return Err(requester.host.unknown_machine(&selector));
     }
     let survey = survey::take(machines).await;
     let changed = if replicas == 0 { Vec::new() } else { selected(&state, &selector) };
@@ -112,15 +116,18 @@ pub async fn set_replicas(
             NotResized::NoHost(_) => Refusal::new(Cause::NotChanged, why.to_string()),
         })?;
     if !plan.moves.is_empty() {
-        by.change_directory(Body::FollowPlan(Plan { machines: selector.clone(), ..plan })).await?;
+        requester.change_directory(Body::FollowPlan(Plan { machines: selector.clone(), ..plan })).await?;
     }
-    let state = by.host.directory.current();
+    let state = requester.host.directory.current();
     let all = selected(&state, &selector);
     if replicas != 0 && all.iter().any(|one| one.replicas != replicas) {
         return Err(Refusal::new(Cause::NotCaughtUp, "the machines have changed meanwhile: try again"));
     }
     let moving: Vec<_> = all.iter().filter(|one| !survey.has_arrived(one)).collect();
-    if let Some(first) = moving.first().filter(|_| moving.iter().all(|one| !survey.is_moving(one))) {
+    // If some machines have yet to move and none of them can, the caller would wait forever.
+    if let Some(first) = moving.first()
+        && moving.iter().all(|one| !survey.is_moving(one))
+    {
         let message =
             format!("the machine {0} waits for a host or a leader: see `telegraft status --machine {0}`", first.name);
         return Err(Refusal::new(Cause::NoLeader, message));
@@ -131,6 +138,7 @@ pub async fn set_replicas(
     Ok(MachineReplicas { machines, moving, voters })
 }
 
+/// The machines that a name or a prefix selects. A prefix leaves out those that have a replica on every host.
 fn selected<'s>(state: &'s State, selector: &'s str) -> Vec<&'s Arc<MachineRecord>> {
     match Selector(selector).prefix() {
         Some(prefix) => state.named(prefix, None).filter(|machine| !is_everywhere(machine)).collect(),

@@ -1,4 +1,5 @@
-//! The loop of healing. Owns when the directory's leader runs the [`Planner`], and which hosts it declares lost or returned.
+//! The loop of healing. Owns when the directory's leader runs the [`Planner`], and which hosts it declares lost or
+//! returned.
 
 use std::{
     sync::Arc,
@@ -25,8 +26,8 @@ use crate::machines::Machines;
 
 /// Interval at which hosts are looked at, and at which plans are made while replicas move.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The longest pause after a plan that has found nothing to do. It is also the interval at which the placement is compared with its
-/// goal, unless there are thousands of machines.
+/// The longest pause after a plan that has found nothing to do. It is also the interval at which the placement is
+/// compared with its goal, unless there are thousands of machines.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
 /// Time limit for one plan.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +54,8 @@ pub(super) async fn run(machines: Arc<Machines>) {
         }
         let is_upgrading = host.peers.all().values().any(|peer| peer.connected() && !peer.has_same_engine());
         let history = presence.history(&state.owed_hosts, is_upgrading);
+        // A survey asks all hosts. Without an incident, it is taken only if an occasional comparison finds that the
+        // placement differs from its goal.
         if !has_incident(host, &state, &history) {
             if Instant::now() < next_comparison {
                 continue;
@@ -93,7 +96,8 @@ async fn heal(machines: &Machines, presence: &Presence, history: &HostHistory) -
     let host = &machines.shared().host;
     let survey = survey::take(machines).await;
     let state = host.directory.current();
-    // One failed link must not make a host lost. But that host cannot follow the directory, unless another one leads it.
+    // A host is lost only if most hosts miss it, so that one failed link cannot make it lost. But a host that only this
+    // leader misses cannot follow the directory, so the leadership is then offered to a better connected host.
     let is_missed_by_most =
         |id: NodeId| survey.missed.values().filter(|missed| missed.contains(id)).count() > survey.missed.len() / 2;
     let (lost, cut_off): (Vec<_>, Vec<_>) =
@@ -120,7 +124,8 @@ async fn heal(machines: &Machines, presence: &Presence, history: &HostHistory) -
     requests::follow(machines, None, plan, Instant::now() + TIMEOUT).await.map(|_| true)
 }
 
-/// Offers the directory's leadership to the voter that misses the fewest hosts, unless this one does.
+/// Offers the directory's leadership to the voter that misses the fewest hosts. Does nothing if no voter misses fewer
+/// than this one.
 async fn pass_on_leadership(machines: &Machines, survey: &Survey) {
     let own_id = machines.shared().host.id();
     let voters = machines.directory().group.members().voters;

@@ -1,5 +1,5 @@
-//! Asks all hosts what the planner must know: their health and disk space, whom they miss, the groups that they lead, and the
-//! replicas that fail.
+//! Asks all hosts what the planner must know: their health and disk space, whom they miss, the groups that they lead,
+//! and the replicas that fail.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,10 @@ use telegraft_server_member::{calling::client::Call, host::condition};
 use super::health;
 use crate::machines::Machines;
 
-/// This host's answer. It comes from memory.
+/// This host's answer to a survey. It comes from memory, so a stalled disk does not delay it.
 pub fn answer(machines: &Machines) -> SurveyReply {
     let host = &machines.shared().host;
-    let beyond = |level| host.space.beyond(level, &host.settings.disk);
+    let headroom = |level| host.space.beyond(level, &host.settings.disk);
     let groups = machines.replicas().into_iter().map(|replica| replica.group.clone());
     let led = groups.filter(|group| group.leads() && !group.is_cut_off(host) && group.status.now().unsound().is_none());
     let groups = led.map(|group| {
@@ -36,8 +36,8 @@ pub fn answer(machines: &Machines) -> SurveyReply {
     let failures = host.findings.failures();
     let unstarted = failures.iter().filter(|failure| failure.cause() == Cause::CannotStart);
     SurveyReply {
-        room_bytes: beyond(Level::Low),
-        usable_bytes: beyond(Level::Full),
+        room_bytes: headroom(Level::Low),
+        usable_bytes: headroom(Level::Full),
         missed: host.peer_ids().into_iter().filter(|id| host.is_missed(*id)).collect(),
         groups: groups.collect(),
         unstarted: unstarted.map(|failure| failure.group).collect(),
@@ -47,12 +47,13 @@ pub fn answer(machines: &Machines) -> SurveyReply {
     }
 }
 
-/// Asks the hosts that are up.
+/// Takes a survey: asks all hosts that are neither down nor stalled, including this one. Those that do not answer are
+/// left out.
 pub async fn take(machines: &Machines) -> Survey {
     let host = &machines.shared().host;
     let ask = |id| async move { Some((id, Call::to(host, id).survey(SurveyRequest {}).await.ok()?)) };
-    let asked = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).map(ask);
-    let replies = futures::future::join_all(asked).await;
+    let calls = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).map(ask);
+    let replies = futures::future::join_all(calls).await;
     let own = (!host.delays.is_stalled()).then(|| (host.id(), answer(machines)));
     let mut survey = Survey::default();
     for (id, reply) in replies.into_iter().flatten().chain(own) {
@@ -65,6 +66,8 @@ pub async fn take(machines: &Machines) -> Survey {
     survey
 }
 
+/// Merges the reply of the host `id` into a survey. If two hosts claim to lead a group, the one with the higher term
+/// counts.
 fn add_reply(survey: &mut Survey, id: NodeId, reply: SurveyReply) {
     survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
     survey.health.insert(id, reply.health());

@@ -1,13 +1,14 @@
-//! For how long something has failed: a host that is missed, or a replica that does not work. Owns how separate failures add up, so
-//! that a sign of life does not start the count again. Uses no clock.
+//! For how long something has failed: a host that is missed, or a replica that does not work. Owns how separate
+//! failures add up, so that a sign of life does not start the count again. Uses no clock.
 
 use std::time::Duration;
 
 /// A failure that has ended counts for at least this part of `heal.after`, so that quick crashes add up: a tenth.
 const SHORTEST_PART: u32 = 10;
-/// It counts for at most this part, so that one long outage and a restart are no series: a half.
+/// A failure that has ended counts for at most half of `heal.after`, so that one long outage and a restart do not look
+/// like flapping.
 const LONGEST_PART: u32 = 2;
-/// Time without a failure lowers the sum by this part of itself: a tenth.
+/// While there is no failure, the sum decays by a tenth of the time that passes.
 const RECOVERY_PART: u32 = 10;
 
 /// The failures of one host or replica. All are forgotten after `heal.after` without one.
@@ -27,7 +28,8 @@ impl Tally {
         Self { after, is_failing: false, spell: Duration::ZERO, earlier: Duration::ZERO }
     }
 
-    /// Lets `time` pass. A failure that ends in no time is not counted: the observer itself was cut off.
+    /// Lets `time` pass, at the end of which the subject `is_failing` or works. A `time` of zero means that the
+    /// observer itself is cut off. A failure that ends then is not counted.
     pub fn advance(&mut self, time: Duration, is_failing: bool) {
         if is_failing != self.is_failing {
             if self.is_failing && !time.is_zero() {

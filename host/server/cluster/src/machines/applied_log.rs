@@ -6,32 +6,35 @@ use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, Stor
 use telegraft_server_replica::group::state::GroupState;
 
 /// A group's log, in which the entries that were skipped are marked.
-pub(super) struct AppliedLog<S>(pub S, pub Arc<GroupState>);
+pub(super) struct AppliedLog<S> {
+    pub storage: S,
+    pub group: Arc<GroupState>,
+}
 
 impl<S: Storage> Storage for AppliedLog<S> {
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
-        self.0.initial_state()
+        self.storage.initial_state()
     }
 
     fn entries(&self, low: Index, high: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        let mut entries = self.0.entries(low, high, max_bytes)?;
-        self.1.mark_skipped(&mut entries);
+        let mut entries = self.storage.entries(low, high, max_bytes)?;
+        self.group.mark_skipped(&mut entries);
         Ok(entries)
     }
 
     fn term(&self, index: Index) -> Result<Term, StorageError> {
-        self.0.term(index)
+        self.storage.term(index)
     }
 
     fn first_index(&self) -> Index {
-        self.0.first_index()
+        self.storage.first_index()
     }
 
     fn last_index(&self) -> Index {
-        self.0.last_index()
+        self.storage.last_index()
     }
 
     fn snapshot(&self) -> Result<Snapshot, StorageError> {
-        self.0.snapshot()
+        self.storage.snapshot()
     }
 }

@@ -1,5 +1,6 @@
-//! What a new machine begins with: the active module, the limits and the own settings of another machine, or the cluster's
-//! default limits. Its creator carries this out. What it gets from a template is in `inheritance` and `setup`.
+//! What a new machine begins with: the active module, the limits and the own settings of another machine, or the
+//! cluster's default limits. Its creator carries this out. What it gets from a template is in `inheritance` and
+//! `setup`.
 
 use std::time::{Duration, Instant};
 
@@ -33,17 +34,28 @@ use super::{
 /// Bytes of a module in one message to another host.
 const UPLOAD_BYTES: usize = 256 << 10;
 
-/// The cluster's default limits, if the machine has not got any limits yet, because its creation was interrupted.
+/// The cluster's default limits, if the machine should have got them and has not, because its creation was interrupted.
 fn owed_limits(machine: &Machine) -> Result<Option<Limits>, Refusal> {
     let Some(beginning) = Beginning::of_cluster(&machine.host) else { return Ok(None) };
     Ok((!read_blocking(|| machine.reader.has_limits())?).then_some(beginning.limits))
 }
 
-/// The applied index, the limits that hold for a machine or that its first activation sets, and the size of its data.
-pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
+/// A machine's limits, as of one applied entry.
+pub struct EffectiveLimits {
+    /// The index of that entry.
+    pub index: u64,
+    /// The limits that hold for the machine, or that its first activation will set.
+    pub limits: Limits,
+    /// The logical size of the machine's data, in bytes.
+    pub used_bytes: u64,
+}
+
+/// Reads a machine's limits on this host.
+pub fn limits_of(machine: &Machine) -> Result<EffectiveLimits, Refusal> {
     let owed = owed_limits(machine)?;
-    let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
-    Ok((index, owed.unwrap_or(limits), used))
+    let telegraft_machine::LimitsAndUsage { index, limits, data_bytes: used } =
+        read_blocking(|| machine.reader.limits())?;
+    Ok(EffectiveLimits { index, limits: owed.unwrap_or(limits), used_bytes: used })
 }
 
 /// The entry that sets some limits. If it is a machine's first, it sets the others to the cluster's defaults.
@@ -51,17 +63,22 @@ pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
 /// # Errors
 ///
 /// Fails if the machine's database cannot be read, or if this replica may be behind.
-pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Instant) -> Result<SetLimits, Refusal> {
+pub async fn setting(machine: &Machine, requested: internal::Limits, deadline: Instant) -> Result<SetLimits, Refusal> {
     if machine.host.directory.current().template_limits(&machine.host.machine_name(machine.group.id)).is_some() {
-        // The later change must win.
+        // The template's limits must be in the log first, so that the operator's change overrides them and not the
+        // reverse.
         until_inherited(&machine.host, &machine.group, &machine.reader, deadline).await?;
     }
     if owed_limits(machine)?.is_none() {
-        return Ok(SetLimits { limits: Some(asked) });
+        return Ok(SetLimits { limits: Some(requested) });
     }
     // A replica that is behind must not overwrite limits that it has not seen yet.
     machine.until_current(deadline).await?;
-    Ok(SetLimits { limits: Some(owed_limits(machine)?.map_or(asked, |owed| Limits::from(&asked).or(owed).into())) })
+    let limits = match owed_limits(machine)? {
+        Some(defaults) => Limits::from(&requested).or(defaults).into(),
+        None => requested,
+    };
+    Ok(SetLimits { limits: Some(limits) })
 }
 
 /// The limits, the settings and the module for a new machine.
@@ -82,7 +99,8 @@ impl Beginning {
         })
     }
 
-    /// The limits, the settings and the active module of a machine, for a new one with this name.
+    /// Copies the limits, the settings and the active module of a machine, for a new machine called `name`. Settings
+    /// that come from a prefix are left out, since the new machine inherits those of its own name.
     pub fn of(machine: &Machine, name: &str) -> Result<Self, Refusal> {
         let directory = machine.host.directory.current();
         let is_inherited = |setting: &str| directory.settings(name).iter().any(|rule| rule.name == setting);
@@ -97,7 +115,7 @@ impl Beginning {
             Some(active) => {
                 Self { limits: active.limits, settings, module: Some((active.record.clone(), machine.reader.clone())) }
             }
-            None => Self { limits: limits_of(machine)?.1, settings, module: None },
+            None => Self { limits: limits_of(machine)?.limits, settings, module: None },
         })
     }
 
@@ -109,8 +127,8 @@ impl Beginning {
         name: &str,
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let of_template = machines.shared().host.directory.current().template_limits(name);
-        if let Some((limits, _)) = &of_template {
+        let template_limits = machines.shared().host.directory.current().template_limits(name);
+        if let Some((limits, _)) = &template_limits {
             self.limits = Limits::from(limits).or(self.limits);
         }
         if let Some(peer) = machines.elsewhere(name, false) {
@@ -122,16 +140,17 @@ impl Beginning {
             let applied = Failover::new(machines, name, Effect::Change, timeout).run(peer, send).await;
             return applied.map_err(|status| refusals::for_client(&status));
         }
-        let calls = machines.named(name).await?.in_turn(who).await?;
+        let machine = machines.named(name).await?.in_turn(who).await?;
         if !self.settings.is_empty() {
             let change = ChangeSettings { set: self.settings, unset: Vec::new() };
-            settings::submit(&calls, change, calls.writes.deadline(timeout)).await?;
+            settings::submit(&machine, change, machine.writes.deadline(timeout)).await?;
         }
-        // The first activation sets the limits too, but a large module needs them before that, and a template may come first.
+        // The first activation sets the limits too, which usually saves this entry. But the upload of a large module
+        // needs the limits earlier, and a template's module may be activated before this one.
         let is_small = |(record, _): &(ModuleRecord, _)| record.size <= Limits::DEFAULT.module_bytes;
-        if of_template.is_some() || !self.module.as_ref().is_some_and(is_small) {
+        if template_limits.is_some() || !self.module.as_ref().is_some_and(is_small) {
             let set = SetLimits { limits: Some(self.limits.into()) };
-            calls.change(Body::SetLimits(set), calls.writes.deadline(timeout)).await?;
+            machine.change(Body::SetLimits(set), machine.writes.deadline(timeout)).await?;
         }
         let Some((record, reader)) = self.module else { return Ok(()) };
         let head = ModuleChunk {
@@ -143,12 +162,13 @@ impl Beginning {
             ..ModuleChunk::default()
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
-        calls.replicate_module(&machines.directory.writes, &head, self.limits, bytes, timeout).await?;
+        machine.replicate_module(&machines.directory.writes, &head, self.limits, bytes, timeout).await?;
         let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
-        calls.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
+        machine.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }
 
-    /// The same for a machine without a replica on this host.
+    /// Like [`Self::apply`], for a machine without a replica on this host: makes the changes through the API of another
+    /// host.
     async fn apply_elsewhere(
         &self,
         host: &HostState,

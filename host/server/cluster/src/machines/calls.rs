@@ -62,7 +62,8 @@ impl Named {
         Ok(CallReply { payload, index, origin: self.origin.clone() })
     }
 
-    /// The read that the module names as the check of a write.
+    /// The read that the module names as the *check* of a write: it must succeed before the write is proposed. `None`
+    /// if the write's method has no check.
     fn check_of(&self, write: &WriteCall) -> Option<ReadCall> {
         let active = self.reader.active()?;
         let (method, takes_request) = active.service.check_of(&write.method)?;
@@ -70,7 +71,8 @@ impl Named {
         Some(ReadCall { machine: write.machine.clone(), method: method.to_owned(), payload, ..ReadCall::default() })
     }
 
-    /// Runs the check of a write. This replica may be behind, so only a linearizable read refuses the write.
+    /// Runs the check of a write. A cheap local read is enough to let the write pass. But this replica may be behind,
+    /// so if that read fails, a linearizable one decides.
     async fn pass(
         &self,
         check: ReadCall,
@@ -104,10 +106,12 @@ impl Named {
     ) -> Result<CallReply, Refusal> {
         self.check_unary(&call.method)?;
         let generation = self.reader.generation();
-        let is_current = call.consistency() == Consistency::Linearizable;
+        let is_linearizable = call.consistency() == Consistency::Linearizable;
         let answer = self.query(call, caller, timeout, weight).await;
-        // If this host waits for another engine, the answer is that of another host.
-        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
+        // A read that is not linearizable may have missed the activation that added its method. So this host catches
+        // up, and has the client retry if the module has changed. That does not apply while this host waits for another
+        // engine, because the answer then comes from another host.
+        if !is_linearizable && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
             self.catch_up(timeout).await?;
             if self.reader.generation() != generation {
                 return Err(other_module());
@@ -116,8 +120,8 @@ impl Named {
         answer
     }
 
-    /// Looks for a module or a method in this replica. If it is missing, catches up and looks again: clients do not retry
-    /// such a refusal, and this replica may not have applied the newest upload or activation yet.
+    /// Looks for a module or a method in this replica. If it is missing, catches up and looks again: clients do not
+    /// retry such a refusal, and this replica may not have applied the newest upload or activation yet.
     ///
     /// # Errors
     ///
@@ -149,8 +153,11 @@ impl Named {
         self.check_name()
     }
 
-    /// Origins have no order, so either the client or this host may be behind. A client starts over at `OTHER_ORIGIN`, so this
-    /// host says it only after majorities have confirmed that the name is this machine's, and how far its log is.
+    /// The refusal of a call that names another origin than this machine's.
+    ///
+    /// Origins have no order, so either the client or this host may be behind. A client starts over when it gets
+    /// `OTHER_ORIGIN`. So this host says that only after majorities have confirmed that the name is this machine's, and
+    /// how far its log is. Otherwise the client is sent to another host.
     async fn refuse_origin(&self, name: &str, deadline: Instant) -> Refusal {
         let host = &self.host;
         let deadline = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
@@ -211,9 +218,11 @@ impl Named {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_route(&call.method, caller.as_ref())?;
-        let is_unknown = caller.as_ref().is_none_or(|caller| caller.route.is_none())
-            && self.reader.active().is_none_or(|active| active.is_query(&call.method).is_none());
-        let unchecked = is_unknown.then(|| call.method.clone());
+        // `check_route` cannot judge a direct call of a method that the active module lacks. That check is repeated
+        // after the read.
+        let is_direct = caller.as_ref().is_none_or(|caller| caller.route.is_none());
+        let is_unknown = is_direct && self.reader.active().is_none_or(|active| active.is_query(&call.method).is_none());
+        let method_to_recheck = is_unknown.then(|| call.method.clone());
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
@@ -223,9 +232,10 @@ impl Named {
         let recording = Recording::begin(self, Kind::Read, &call.method);
         let asked = Call { method: call.method, payload: call.payload };
         let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
-        // A module with the method may have come meanwhile.
-        let answer =
-            unchecked.map_or(Ok(()), |method| self.check_route(&method, None)).and(self.check_name()).and(answer);
+        // A module in which the method answers a route may have been activated meanwhile, and the machine may have lost
+        // its name.
+        let route_checked = method_to_recheck.map_or(Ok(()), |method| self.check_route(&method, None));
+        let answer = route_checked.and(self.check_name()).and(answer);
         if let Some(admitted) = admitted {
             admitted.end(&answer);
         }
@@ -233,8 +243,9 @@ impl Named {
         Ok(CallReply { payload, index, origin: self.origin.clone() })
     }
 
-    /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows it. That
-    /// wait ends early at the deadline, or when the machine halts. Returns the log index and the machine's answer.
+    /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows
+    /// it. That wait ends early at the deadline, or when the machine halts. Returns the log index and the machine's
+    /// answer.
     pub async fn change(&self, body: Body, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         let (index, reply) = self.submit(Command { body: Some(body), ..Command::default() }, deadline).await?;
         tokio::select! {

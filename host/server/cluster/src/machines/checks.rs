@@ -40,7 +40,8 @@ impl Machines {
         self.checks_of_host().into_iter().find_map(|(_, why)| why)
     }
 
-    /// If a machine's replicas are on other hosts, this one forwards its calls, and only knows whether it reaches them.
+    /// The checks of one machine; `None` if no machine has this name. If the machine's replicas are on other hosts,
+    /// this host forwards its calls, and so only checks whether it reaches those hosts.
     fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
         let host = &self.shared.host;
         let Some(record) = host.directory.current().machine(name).cloned() else {
@@ -57,15 +58,19 @@ impl Machines {
         }
         let reached = record.voters.iter().filter(|id| !host.is_down(**id)).count();
         let all = record.voters.len();
-        let why =
-            (reached <= all / 2).then(|| format!("{reached} of the machine's {all} hosts are connected to this one"));
         let refuses = |id: &u64| host.is_down(*id) || host.hints.has_refused(record.group, *id);
-        let refused = || "all of the machine's hosts have refused its calls recently".to_owned();
-        Some(vec![("forwarding", why.or_else(|| record.voters.iter().all(refuses).then(refused)))])
+        let why = if reached <= all / 2 {
+            Some(format!("{reached} of the machine's {all} hosts are connected to this one"))
+        } else if record.voters.iter().all(refuses) {
+            Some("all of the machine's hosts have refused its calls recently".to_owned())
+        } else {
+            None
+        };
+        Some(vec![("forwarding", why)])
     }
 
-    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say whose entries
-    /// the damaged block has.
+    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say
+    /// whose entries the damaged block has.
     pub async fn check_logs_after_damage(self: Arc<Self>) {
         let host = &self.shared.host;
         self.shared.damage.until_in_log_table().await;

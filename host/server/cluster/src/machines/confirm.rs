@@ -1,5 +1,5 @@
-//! Asks the directory's majority: for its current state, and for the answer to a command. Also makes the reads that confirm that
-//! this host's copy of the directory is current (`host::confirmations`).
+//! Asks the directory's majority: for its current state, and for the answer to a command. Also makes the reads that
+//! confirm that this host's copy of the directory is current (`host::confirmations`).
 
 use std::{sync::Arc, time::Instant};
 
@@ -11,7 +11,8 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use super::Machines;
 
 impl Machines {
-    /// The directory's state, with all changes that were committed before this call. Fails if no majority confirms it in time.
+    /// The directory's state, with all changes that were committed before this call. Fails if no majority confirms it
+    /// in time.
     pub async fn current_directory(&self, deadline: Instant) -> Result<Arc<State>, Refusal> {
         self.directory.until_current(&self.shared.host, deadline).await?;
         Ok(self.shared.host.directory.current())
@@ -42,6 +43,7 @@ impl Machines {
         self.current_directory(deadline).await.map(drop)
     }
 
+    /// Makes one linearizable read of the directory. Returns whether the copy that calls see is current afterwards.
     async fn is_directory_current(&self, deadline: Instant) -> bool {
         // While states are withheld, calls see an older one than the replica has.
         self.current_directory(deadline).await.is_ok() && self.withheld.until().is_none()

@@ -1,8 +1,9 @@
-//! Opens the directory of this host, and rebuilds it if its file is damaged or lost: from its log, or from another host's state.
+//! Opens the directory of this host, and rebuilds it if its file is damaged or lost: from its log, or from another
+//! host's state.
 //!
-//! While it is rebuilt, the directory passes through old states, with machines that were dropped and tokens that were revoked.
-//! The rest of the host sees none of them: it has no directory, like a host that has just joined, so it starts and removes no
-//! machine and serves no client. The replica votes and stores the log as usual.
+//! While it is rebuilt, the directory passes through old states, with machines that were dropped and tokens that were
+//! revoked. The rest of the host sees none of them: it has no directory, like a host that has just joined, so it starts
+//! and removes no machine and serves no client. The replica votes and stores the log as usual.
 
 use std::{
     fs::{self, File},
@@ -40,6 +41,9 @@ const STATE_BYTES_MAX: usize = 1 << 30;
 
 impl Machines {
     /// Opens the directory that belongs to this log. A damaged file is set aside if it can be rebuilt.
+    ///
+    /// The directory's states are withheld from the rest of the host until they are known to be recent. That ends here
+    /// if the file has all committed entries, and otherwise in [`catch_up`].
     pub(super) fn open_directory(
         Shared { host, damage, .. }: &Shared,
         withheld: &Arc<Withheld>,
@@ -57,28 +61,31 @@ impl Machines {
         let is_rebuilding = folder.join(REBUILDING).exists();
         let is_behind = |directory: &Directory| directory.applied_index() + 1 < log.first_index();
         let path = Directory::file(&folder);
-        let opened = match fs::metadata(&path).map(|file| file.len()) {
-            _ if log.last_index() == 0 || is_rebuilding => Ok(open()),
-            Ok(0) => Err(format!("{} is damaged: it is empty", path.display())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(format!("{} is missing", path.display())),
-            _ => Ok(open()),
-        };
-        let opened = match opened {
-            Ok(Err(fault)) if fault.kind == FaultKind::Damaged => Err(chain(&fault)),
-            Ok(Ok(directory)) if is_behind(&directory) && !is_rebuilding => {
-                Err(format!("{} is damaged: it lacks entries that the log no longer has", path.display()))
+        let metadata = fs::metadata(&path);
+        // A new host has no file yet, and an interrupted rebuild may have none.
+        let expects_file = log.last_index() > 0 && !is_rebuilding;
+        // The error describes damage that a rebuild can mend. Any other failure ends the start.
+        let opened = match metadata {
+            Ok(file) if expects_file && file.len() == 0 => Err(format!("{} is damaged: it is empty", path.display())),
+            Err(error) if expects_file && error.kind() == std::io::ErrorKind::NotFound => {
+                Err(format!("{} is missing", path.display()))
             }
-            Ok(other) => Ok(other?),
-            Err(found) => Err(found),
+            _ => match open() {
+                Err(fault) if fault.kind == FaultKind::Damaged => Err(chain(&fault)),
+                Ok(directory) if is_behind(&directory) && !is_rebuilding => {
+                    Err(format!("{} is damaged: it lacks entries that the log no longer has", path.display()))
+                }
+                other => Ok(other?),
+            },
         };
         let (hard_state, members) = log.initial_state()?;
         let mut directory = match opened {
             Ok(directory) => directory,
-            Err(found) => {
+            Err(problem) => {
                 let mut all = members.voters.iter().chain(&members.voters_outgoing).chain(&members.learners);
                 if is_compacted && all.all(|id| *id == host.id()) {
                     bail!(
-                        "{found}. It has the list of hosts, machines and tokens, and cannot be rebuilt: its log is compacted, and \
+                        "{problem}. It has the list of hosts, machines and tokens, and cannot be rebuilt: its log is compacted, and \
                          the cluster has no other host. Keep this data folder, which still has the data of all machines. Start a \
                          new cluster in another folder from your backups, with `telegraft cluster init --from FILE`; see \
                          docs/operating/repair/damaged-directory.md"
@@ -86,7 +93,7 @@ impl Machines {
                 }
                 let source = if is_compacted { "another host's state" } else { "its log" };
                 tracing::error!(
-                    "{found}. The cluster's directory is rebuilt from {source}; see \
+                    "{problem}. The cluster's directory is rebuilt from {source}; see \
                      docs/operating/repair/damaged-directory.md"
                 );
                 damage.repaired(DIRECTORY_GROUP);
@@ -100,6 +107,7 @@ impl Machines {
         }
         let applied = directory.applied_index();
         let commit = hard_state.commit;
+        // A directory that begins from nothing stays withheld until a majority has confirmed that it is up to date.
         if folder.join(REBUILDING).exists() || (applied == 0 && commit > 0) {
             return Ok(directory);
         }
@@ -114,7 +122,10 @@ impl Machines {
 
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
     pub fn rebuilds_directory(&self) -> Option<String> {
-        let status = (self.withheld.until() == Some(Until::Confirmed)).then_some(&self.directory.group.status)?;
+        if self.withheld.until() != Some(Until::Confirmed) {
+            return None;
+        }
+        let status = &self.directory.group.status;
         let why = if status.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
              folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
@@ -196,6 +207,7 @@ async fn seek_state(host: &HostState, group: &GroupState) {
     tokio::time::sleep(INTERVAL * 5).await;
 }
 
+/// Fetches the directory's state from the host `id`, for a log that begins at the index `first`.
 async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Result<Snapshot> {
     let name = STATE_NAME.to_owned();
     let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, offset: 0 };
@@ -211,7 +223,8 @@ async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Resu
     Ok(Snapshot { meta: SnapshotMeta { conf_state, index, term }, data })
 }
 
-/// The directory's state for a host whose log begins at `first`, as `fetch_state` reads it. If there is none, one is prepared soon.
+/// The directory's state for a host whose log begins at `first`, as `fetch_state` reads it. If there is none, one is
+/// prepared soon.
 pub fn state_for(group: &GroupState, first: Index) -> Option<Vec<u8>> {
     let Snapshot { meta: SnapshotMeta { conf_state, index, term }, data } = group.snapshots.before(first)?;
     Some(RaftSnapshot { index, term, conf_state: Some(conf_state::to_proto(conf_state)), data }.encode_to_vec())

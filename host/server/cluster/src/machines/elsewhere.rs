@@ -1,5 +1,5 @@
-//! Machines that have no replica on this host: which host has one, who their members are, and when this host's own replica
-//! may be removed after the directory has placed a machine on other hosts.
+//! Machines that have no replica on this host: which host has one, who their members are, and when this host's own
+//! replica may be removed after the directory has placed a machine on other hosts.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -24,8 +24,8 @@ const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(500);
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Machines {
-    /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
-    /// been created through another host just now.
+    /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the
+    /// machine may have been created through another host just now.
     pub async fn directory_with(&self, name: &str) -> Arc<State> {
         let state = self.shared.host.directory.current();
         if state.machine(name).is_some() {
@@ -62,14 +62,17 @@ impl Machines {
         self.some_are_elsewhere.load(SeqCst) || is_new_one(host.directory.current())
     }
 
-    /// Whether this host may have to forward a call: it lacks a replica of some machine, cannot start one, or has halted one.
+    /// Whether this host may have to forward a call: it lacks a replica of some machine, cannot start one, or has
+    /// halted one.
     pub fn may_forward(&self) -> bool {
         self.some_are_elsewhere() || !self.failed.lock().is_empty() || self.shared.host.hints.has_own_halt()
     }
 
-    /// The host to which a call of the machine is forwarded first. `None` if this host answers it: it votes in the machine's group, or
-    /// the machine does not exist. If the call comes from another host, only the leader is better than this one. An empty name
-    /// stands for `main`, which every host answers.
+    /// The host to which a call of the machine `name` is forwarded first. An empty name stands for `main`.
+    ///
+    /// Returns `None` if this host should answer the call itself: it leads the machine or is one of its voters, the
+    /// machine is on all hosts, or it does not exist. A call that `comes_from_host` was forwarded once already, and
+    /// goes on only to a known leader.
     pub fn elsewhere(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
         let directory = host.directory.current();
@@ -79,8 +82,8 @@ impl Machines {
             return None;
         }
         let leader = replica.as_ref().map_or(0, |replica| replica.group.leader());
-        let serves = replica.as_ref().is_some_and(|replica| replica.votes(host.id()));
-        if leader == host.id() || (serves && has_replica(record, host.id())) {
+        let is_voter = replica.as_ref().is_some_and(|replica| replica.votes(host.id()));
+        if leader == host.id() || (is_voter && has_replica(record, host.id())) {
             return None;
         }
         if let Some(leader) = host.peer(leader) {
@@ -90,7 +93,8 @@ impl Machines {
         if comes_from_host || peers.is_empty() {
             return None;
         }
-        // A host to which the machine is still moving has no data yet, and knows no leader.
+        // A host to which the machine is still moving has no data yet, and knows no leader. So the present voters are
+        // preferred.
         let voters = replica.map(|replica| replica.group.members().voters.clone()).unwrap_or_default();
         if peers.iter().any(|peer| voters.contains(&peer.address.id) && peer.connected()) {
             peers.retain(|peer| voters.contains(&peer.address.id));
@@ -110,7 +114,8 @@ impl Machines {
         self.healthiest(record.group, untried.filter_map(|id| host.peer(*id)).collect())
     }
 
-    /// The first of the hosts whose replicas are most likely to answer. If all have failed recently, they take turns.
+    /// The first of the `peers` whose replica is most likely to answer. If all have failed a call recently, the one
+    /// whose failure is the oldest is chosen, so they take turns.
     fn healthiest(&self, group: u64, peers: Vec<Arc<PeerState>>) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
         peers.into_iter().min_by_key(|peer| {
@@ -126,13 +131,15 @@ impl Machines {
         })
     }
 
-    /// Another host that has a machine whose replica on this one cannot be started, or has halted.
+    /// Another host to forward a call to, if this host's replica of the machine cannot be started, or has halted.
+    /// `None` if this host's replica works, or no other one is up.
     ///
-    /// A halted `main` is not passed by. It fails this host's health checks, so clients and balancers leave the host.
+    /// Calls of a halted `main` are not forwarded. It fails this host's health checks, so clients and balancers leave
+    /// the host.
     pub fn around_broken_replica(&self, name: &str) -> Option<Arc<PeerState>> {
         let directory = self.shared.host.directory.current();
         let record = directory.machine(name)?;
-        // A replica that waits for something has its reads answered by other hosts itself.
+        // A replica that only waits, as for another engine, is not broken: it has other hosts answer its reads.
         let has_halted = |replica: Arc<Replica>| {
             replica.group.status.halted().is_some() && replica.group.status.waits_for().is_none()
         };
@@ -146,7 +153,8 @@ impl Machines {
         let host = &self.shared.host;
         let replica = self.replica(host.directory.current().machine(name)?.group)?;
         let leader = replica.group.leader();
-        host.peer(leader).filter(|_| leader != host.id() && replica.group.status.halted().is_some())
+        let peer = host.peer(leader)?;
+        if leader != host.id() && replica.group.status.halted().is_some() { Some(peer) } else { None }
     }
 
     /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
@@ -154,7 +162,8 @@ impl Machines {
         let host = &self.shared.host;
         let any = self.elsewhere(name, comes_from_host)?;
         let directory = host.directory.current();
-        // With a replica, this host knows better.
+        // The hints are used only without a replica here. With one, `elsewhere` has already returned the leader if it
+        // is known.
         let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
         let leader = record.and_then(|record| host.hints.leader(record)).filter(|id| host.verdict(*id) == Verdict::Up);
         // A host that is stopping has passed its leadership on, and a call that reaches it as it ends would be lost.
@@ -162,8 +171,8 @@ impl Machines {
         leader.and_then(|id| host.peer(id)).or(Some(any))
     }
 
-    /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has forwarded is
-    /// forwarded at most once more, to the leader.
+    /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has
+    /// forwarded is forwarded at most once more, to the leader.
     pub async fn next_hop(&self, name: &str, hops: u8, may_write: bool) -> Option<Arc<PeerState>> {
         if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
             return None;
@@ -172,7 +181,8 @@ impl Machines {
         if may_write { self.toward_leader(name, hops > 0) } else { self.elsewhere(name, hops > 0) }
     }
 
-    /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
+    /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status
+    /// then.
     pub fn out_of_reach(&self) -> Option<String> {
         let host = &self.shared.host;
         let directory = self.shared.host.directory.current();
@@ -201,19 +211,19 @@ impl Machines {
         Refusal::new(Cause::Stopping, message)
     }
 
-    /// The members of all groups of the cluster, as far as this host knows. Of those that do not run here, it only knows who
-    /// should be one.
+    /// The members of all groups of the cluster, as far as this host knows. Of those that do not run here, it only
+    /// knows who should be one.
     pub fn members(&self) -> Vec<GroupMembers> {
         let directory = self.shared.host.directory.current();
-        let of = |record: &Arc<MachineRecord>| match self.replica(record.group) {
+        let members_of_record = |record: &Arc<MachineRecord>| match self.replica(record.group) {
             Some(replica) => GroupMembers { group: record.group, members: replica.group.members() },
             None => GroupMembers::wanted(record),
         };
-        directory.machines.values().map(of).collect()
+        directory.machines.values().map(members_of_record).collect()
     }
 
-    /// The members of all groups of the cluster, with all changes that were committed before this call. With a `voter`, only of
-    /// the groups in which that host should vote.
+    /// The members of all groups of the cluster, with all changes that were committed before this call. With a `voter`,
+    /// only of the groups in which that host should vote.
     ///
     /// # Errors
     ///
@@ -225,30 +235,32 @@ impl Machines {
     /// Like [`Self::members_now`], for any choice of groups. The others are not woken.
     pub(crate) async fn members_of(
         &self,
-        is_asked: &(dyn Fn(&MachineRecord) -> bool + Sync),
+        is_selected: &(dyn Fn(&MachineRecord) -> bool + Sync),
         deadline: Instant,
     ) -> Result<Vec<GroupMembers>, Refusal> {
         let host = &self.shared.host;
         let state = self.current_directory(deadline).await?;
         let mut replicas = Vec::new();
         let mut elsewhere = Vec::new();
-        for record in state.machines.values().filter(|record| is_asked(record)) {
-            // A replica that is catching up, or that was replaced, would not learn the members in time.
-            let knows = |one: &Arc<Replica>| {
+        for record in state.machines.values().filter(|record| is_selected(record)) {
+            // Only a replica that keeps up with its group can confirm the members here. One that is still catching up,
+            // or that was replaced, would not learn them in time.
+            let is_informed = |one: &Arc<Replica>| {
                 is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())
             };
-            // Nor would one that has halted before the end of its log, as during an upgrade.
+            // A replica that has halted before the end of its log, as during an upgrade, would not learn them either.
             let is_stuck = |one: &Replica| {
                 one.group.status.halted().is_some() && one.group.applied_index() < one.group.positions.commit.get()
             };
-            match self.replica(record.group).filter(|one| knows(one) && !is_stuck(one)) {
+            match self.replica(record.group).filter(|one| is_informed(one) && !is_stuck(one)) {
                 Some(replica) => replicas.push(replica),
                 None => elsewhere.push(record),
             }
         }
         futures::future::try_join_all(replicas.iter().map(|replica| replica.until_current(host, deadline))).await?;
-        let known = replicas.iter().map(|one| GroupMembers { group: one.group.id, members: one.group.members() });
-        let mut all: Vec<GroupMembers> = known.collect();
+        let local_members =
+            replicas.iter().map(|one| GroupMembers { group: one.group.id, members: one.group.members() });
+        let mut all: Vec<GroupMembers> = local_members.collect();
         let groups: Vec<u64> = elsewhere.iter().map(|record| record.group).collect();
         let others = members_elsewhere(host, &groups, deadline).await;
         let is_found = |group| others.binary_search_by_key(&group, |one| one.group).is_ok();

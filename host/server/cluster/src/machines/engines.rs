@@ -37,10 +37,10 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
     loop {
         beat::wait(machines.scan_interval(INTERVAL)).await;
         let is_another = |engine: Arc<str>| *engine != *engine_name();
-        let differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
+        let engines_differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
         // There may be thousands, and almost always there is nothing to do.
         let concerned =
-            machines.all().into_iter().filter(|machine| differ || machine.group.status.waits_for().is_some());
+            machines.all().into_iter().filter(|machine| engines_differ || machine.group.status.waits_for().is_some());
         futures::stream::iter(concerned)
             .for_each_concurrent(JOBS_MAX, |machine| {
                 let fetches = fetches.clone();
@@ -59,9 +59,9 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
 }
 
 /// Makes a decision that depends on the standing of this host's replica.
-fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<'_>) -> T) -> T {
+fn decide<T>(Machine { group, reader, .. }: &Machine, decide: impl FnOnce(&Standing<'_>) -> T) -> T {
     let active = reader.active();
-    by(&Standing {
+    decide(&Standing {
         active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
         waits_for: group.status.waits_for(),
         is_halted: group.status.halted().is_some(),
@@ -81,11 +81,16 @@ async fn set_engine(machine: &Machine) {
         return;
     }
     let Some(active) = machine.reader.active() else { return };
-    // Voters that are about to leave do not count. A single replica could otherwise never move to a host with another engine.
+    // Voters that are about to leave do not count. A single replica could otherwise never move to a host with another
+    // engine.
     let voters = group.members().voters;
     let staying = group.wanted_voters(host).filter(|wanted| wanted.iter().all(|id| voters.contains(id)));
-    let most = engine_of_most(host, &staying.unwrap_or(voters));
-    let Some(engine) = most.filter(|most| decide(machine, |replica| replica.proposes(most))) else { return };
+    let majority_engine = engine_of_most(host, &staying.unwrap_or(voters));
+    let Some(engine) =
+        majority_engine.filter(|majority_engine| decide(machine, |replica| replica.proposes(majority_engine)))
+    else {
+        return;
+    };
     if Box::pin(machine.writes.set_engine(&engine)).await {
         tracing::info!(
             group = group.id,
@@ -96,8 +101,8 @@ async fn set_engine(machine: &Machine) {
     }
 }
 
-/// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can continue. No host
-/// of that release can do it, so there is nothing for an operator to decide.
+/// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can
+/// continue. No host of that release can do it, so there is nothing for an operator to decide.
 async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
     let needs_it = match group.status.waits_for() {
         Some(WaitsFor::Named(engine)) => is_first_engine(&engine),
@@ -106,7 +111,7 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
     };
     if needs_it && group.leads() {
         let name = host.machine_name(group.id);
-        match resume(machines, &name, (Way::NewEngine, None), writes.deadline(None)).await {
+        match resume(machines, &name, Way::NewEngine, None, writes.deadline(None)).await {
             Ok(order) => {
                 tracing::warn!(group = group.id, by = ?order.stand_in, "no host of the release 21d23c1 has applied these entries: one replica applies them with its own engine")
             }
@@ -136,8 +141,8 @@ async fn seek_state(machine: &Machine, fetches: &Fetches) {
     }
 }
 
-/// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one is taken
-/// soon.
+/// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one
+/// is taken soon.
 pub fn state_for(machine: &Machine, engine: &str, first_index: Index) -> Option<SnapshotInfo> {
     let oldest = decide(machine, |replica| replica.oldest_state_for(engine))?;
     files_of(&machine.group.snapshots.before(first_index.max(oldest + 1))?.data)

@@ -1,8 +1,9 @@
-//! A call that this host forwards to a machine's replicas, one after another, until one of them can answer it. Owns which
-//! refusals are the fault of one replica, and when a call may be sent again.
+//! A call that this host forwards to a machine's replicas, one after another, until one of them can answer it. Owns
+//! which refusals are the fault of one replica, and when a call may be sent again.
 //!
-//! A call that may have an effect is sent again only after a refusal that says that it was not applied. A read is also sent
-//! again if its answer is lost or late. Each failure goes into the host's hints, so that later calls begin at another replica.
+//! A call that may have an effect is sent again only after a refusal that says that it was not applied. A read is also
+//! sent again if its answer is lost or late. Each failure goes into the host's hints, so that later calls begin at
+//! another replica.
 
 use std::{
     sync::Arc,
@@ -21,7 +22,8 @@ use tonic::{Code, Status, codegen::http};
 
 use super::Machines;
 
-/// The shortest silence that counts against a replica. A caller with a shorter time limit says nothing about its health.
+/// The shortest silence that counts against a replica. A caller with a shorter time limit says nothing about its
+/// health.
 const SILENCE_MIN: Duration = Duration::from_millis(250);
 /// The longest silence before a read is sent to a second replica. Few reads run for so long, so few run twice.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -43,7 +45,8 @@ pub struct Attempt {
     pub peer: Arc<PeerState>,
     /// What is left of the caller's time limit, if it has one.
     pub timeout: Option<Duration>,
-    /// Whether an earlier attempt may have been carried out. The receiver must then refuse the call unless it is a read.
+    /// Whether an earlier attempt may have been carried out. The receiver must then refuse the call unless it is a
+    /// read.
     pub must_be_read: bool,
 }
 
@@ -113,26 +116,29 @@ impl<'a> Failover<'a> {
     }
 
     /// Sends the call to the host `first`, and then to others as necessary. If all fail, returns the last refusal.
+    ///
+    /// A read is *hedged*: if a host stays silent, the read is also sent to the others, and the first answer counts.
     pub async fn run<A: Answer, F: Future<Output = A>>(self, first: Arc<PeerState>, send: impl Fn(Attempt) -> F) -> A {
         let may_run_twice = self.effect == Effect::Read;
         let mut peer = first;
         let mut tried = Vec::new();
         loop {
             tried.push(peer.address.id);
-            let after_silence = async {
+            let hedged_read = async {
                 tokio::time::sleep(self.silence_allowed()).await;
                 Box::pin(self.read_from_others(tried.clone(), &send)).await
             };
             let (answer, refusal) = tokio::select! {
                 biased;
                 answered = self.attempt(peer, false, &send) => answered,
-                Some(answer) = after_silence, if may_run_twice => return answer,
+                Some(answer) = hedged_read, if may_run_twice => return answer,
             };
             let Some(refusal) = refusal else { return answer };
             // A read that has exceeded one host's time limit would exceed those of the others too.
             if failure_of(&refusal.cause).is_none() || refusal.cause == Cause::Deadline {
                 return answer;
             }
+            // The replica may have carried out the call, so only a read may be repeated.
             if refusal.applied != Applied::No {
                 if !may_run_twice {
                     return answer;
@@ -144,8 +150,8 @@ impl<'a> Failover<'a> {
         }
     }
 
-    /// Repeats a read that a replica may have carried out. Returns only an answer of the machine itself. A host's refusal would
-    /// say that the call was not applied, which is not known if the method has turned out to be a write.
+    /// Repeats a read that a replica may have carried out. Returns only an answer of the machine itself. A host's
+    /// refusal would say that the call was not applied, which is not known if the method has turned out to be a write.
     async fn read_from_others<A: Answer, F: Future<Output = A>>(
         &self,
         mut tried: Vec<NodeId>,
@@ -163,6 +169,8 @@ impl<'a> Failover<'a> {
         }
     }
 
+    /// Sends the call to one host, and records the outcome in the hints. Returns the answer, and its refusal if it is
+    /// one.
     async fn attempt<A: Answer, F: Future<Output = A>>(
         &self,
         peer: Arc<PeerState>,
@@ -184,6 +192,8 @@ impl<'a> Failover<'a> {
         (answer, refusal)
     }
 
+    /// The host for the next attempt. `None` if no untried one is up, the deadline has passed, or the request cannot be
+    /// sent again.
     fn next_peer(&self, tried: &[NodeId]) -> Option<Arc<PeerState>> {
         if Instant::now() >= self.deadline || !(self.can_be_resent)() {
             return None;
@@ -191,14 +201,15 @@ impl<'a> Failover<'a> {
         self.machines.other_replica(self.name, tried)
     }
 
+    /// How long a read waits for one host before it is also sent to others.
     fn silence_allowed(&self) -> Duration {
         let time_left = self.deadline.saturating_duration_since(Instant::now());
         (time_left / SILENCE_PART).clamp(SILENCE_MIN, SILENCE_MAX)
     }
 }
 
-/// Tells the hints how an attempt has ended. It does so when it is dropped, because the caller of a replica that hangs often
-/// leaves before any answer.
+/// Tells the hints how an attempt has ended. It does so when it is dropped, because the caller of a replica that hangs
+/// often leaves before any answer.
 struct AttemptOutcome<'a> {
     host: &'a HostState,
     name: &'a str,

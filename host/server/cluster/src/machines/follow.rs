@@ -19,7 +19,8 @@ use super::Machines;
 const JOBS_MAX: usize = 8;
 /// Pause before the next attempt at jobs that could not be done, and how soon a replica is removed that others replace.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// How long a host that starts waits for the directory's newest state before it starts its machines. Shorter than calls wait.
+/// How long a host that starts waits for the directory's newest state before it starts its machines. Shorter than calls
+/// wait.
 const DIRECTORY_PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// What is to be done with a group.
@@ -50,9 +51,9 @@ pub async fn follow_directory(machines: Arc<Machines>) {
     follower.run().await;
 }
 
+/// Compares the replicas that run on this host with those that the directory wants, and runs a job for each difference.
 struct Follower {
     machines: Arc<Machines>,
-
     /// The directory's state when `waiting` was last updated.
     known: Arc<State>,
     /// Groups with something to do. A group has one job at a time.
@@ -62,6 +63,7 @@ struct Follower {
     retry_at: Instant,
     /// The running jobs. Each returns its group, and whether it succeeded.
     running: FuturesUnordered<BoxFuture<'static, (u64, bool)>>,
+    /// The groups of the running jobs.
     busy: BTreeSet<u64>,
     /// Machines without a replica on this host.
     elsewhere: BTreeSet<u64>,
@@ -72,33 +74,35 @@ struct Follower {
 }
 
 impl Follower {
+    /// Starts jobs whenever the directory changes, damage is found, disk space returns, a job ends, or a retry is due.
     async fn run(mut self) {
         let host = self.machines.shared.host.clone();
         let damage = self.machines.shared.damage.clone();
         let mut directory = host.directory.subscribe();
         self.note(host.directory.current());
-        // Hosts that come back together must not revive a machine that was replaced without them.
+        // The directory's newest state is awaited first, because this host's may be old. Otherwise hosts that come back
+        // together could revive a machine that was replaced while they were down.
         if !self.waiting.is_empty() {
             let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_PATIENCE).await;
         }
-        let mut room = Box::pin(self.machines.clone().until_room());
+        let mut space_available = Box::pin(self.machines.clone().until_room());
         loop {
-            let now = directory.borrow_and_update().clone();
-            self.note(now);
+            let newest = directory.borrow_and_update().clone();
+            self.note(newest);
             self.begin();
             let all_run = self.waiting.is_empty() && self.running.is_empty() && self.failed.is_empty();
             self.machines.trial_room.set_all_run(all_run);
             // A host whose directory is still empty does not know its machines yet.
             if all_run && !self.known.machines.is_empty() && std::mem::take(&mut self.leftovers) {
-                let room = self.machines.trial_room.clone();
-                spawn_blocking(move || room.clear_compiled());
+                let space_available = self.machines.trial_room.clone();
+                spawn_blocking(move || space_available.clear_compiled());
             }
             tokio::select! {
                 changed = directory.changed() => if changed.is_err() { return },
                 damaged = damage.found() => damaged.into_iter().for_each(|group| self.consider(group)),
-                groups = &mut room => {
+                groups = &mut space_available => {
                     groups.into_iter().for_each(|group| self.resume(group));
-                    room.set(self.machines.clone().until_room());
+                    space_available.set(self.machines.clone().until_room());
                 }
                 Some((group, done)) = self.running.next() => self.end(group, done),
                 () = tokio::time::sleep_until(self.retry_at), if !self.failed.is_empty() => {
@@ -108,10 +112,10 @@ impl Follower {
         }
     }
 
-    /// Notes what the directory's changes require.
-    fn note(&mut self, now: Arc<State>) {
-        let before = std::mem::replace(&mut self.known, now.clone());
-        for change in before.machines.diff(&now.machines) {
+    /// Updates the jobs of all groups whose records differ between the known state of the directory and this newer one.
+    fn note(&mut self, newest: Arc<State>) {
+        let before = std::mem::replace(&mut self.known, newest.clone());
+        for change in before.machines.diff(&newest.machines) {
             let (DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _)) =
                 change;
             if let DiffItem::Remove(_, record) = change
@@ -122,16 +126,18 @@ impl Follower {
             self.consider(*group);
         }
         self.machines.some_are_elsewhere.store(!self.elsewhere.is_empty(), SeqCst);
-        self.machines.last_noted.store(now.last_group, SeqCst);
+        self.machines.last_noted.store(newest.last_group, SeqCst);
     }
 
-    /// Notes what is to be done with a group now.
+    /// Determines the job that a group needs now, and queues it in the place of any earlier one.
     fn consider(&mut self, group: u64) {
         self.failed.remove(&group);
         self.elsewhere.remove(&group);
         let host = &self.machines.shared.host;
         let runs = self.machines.replica(group).is_some();
-        let job = match self.known.machines.get(&group).filter(|_| group != DIRECTORY_GROUP) {
+        // The directory's own replica runs as long as the host, and is neither rebuilt nor resumed here.
+        let record = if group == DIRECTORY_GROUP { None } else { self.known.machines.get(&group) };
+        let job = match record {
             Some(_) if self.machines.shared.damage.concerns(group) => Some(Job::Rebuild),
             Some(record) if has_replica(record, host.id()) && self.machines.is_to_resume(record) => Some(Job::Resume),
             record => {
@@ -151,7 +157,7 @@ impl Follower {
         };
     }
 
-    /// Has a replica started again, unless its group has another job.
+    /// Queues the restart of a replica that has halted for lack of disk space, unless its group has another job.
     fn resume(&mut self, group: u64) {
         let is_halted = self.machines.of_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
         if is_halted && !self.busy.contains(&group) {
@@ -187,13 +193,15 @@ impl Follower {
         }
     }
 
+    /// Handles the end of a group's job. If it is not `done`, it is tried again after a pause.
     fn end(&mut self, group: u64, done: bool) {
         self.busy.remove(&group);
         if !self.known.machines.contains_key(&group) {
             return;
         }
         if done {
-            // The directory may have changed meanwhile, and what was started for the other members is to leave.
+            // The directory may have changed meanwhile. And a replica that was started only because the other members
+            // still count on it must now get the job to leave.
             self.consider(group);
         } else {
             self.failed.insert(group);
@@ -211,8 +219,11 @@ async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<M
     match (job, record) {
         (Job::Duty(Duty::Start), Some(record)) => {
             let is_elsewhere = !has_replica(&record, machines.shared.host.id());
-            machines.start_after(record, |_, _| Ok(())).await
-                || is_elsewhere && machines.leave_unstarted(group).await.unwrap_or_else(not_removed)
+            if machines.start_after(record, |_, _| Ok(())).await {
+                return true;
+            }
+            // A replica that cannot be started, and that the directory has placed elsewhere, may be removed instead.
+            is_elsewhere && machines.leave_unstarted(group).await.unwrap_or_else(not_removed)
         }
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
         (Job::Resume, Some(record)) => machines.start_again(record).await,

@@ -23,18 +23,20 @@ pub fn replica(machines: &Machines, group: u64) -> Result<Arc<Replica>, Refusal>
     machines.replica(group).ok_or_else(missing)
 }
 
-/// Whether a replica runs, how far it is, and whether it has a module and an entry.
+/// Answers another host's question about a replica: whether it runs, how far it has applied, whether a module is
+/// compiled, and whether its log has another entry at an index than the caller's.
 pub async fn condition(
     machines: &Machines,
     compiler: &Compiler,
-    asked: ConditionRequest,
+    request: ConditionRequest,
 ) -> Result<ConditionReply, Refusal> {
-    let prepared = match machines.of_group(asked.group) {
-        Some(machine) => machine.readiness.prepare(&machine.reader, &asked).await,
+    let prepared = match machines.of_group(request.group) {
+        Some(machine) => machine.readiness.prepare(&machine.reader, &request).await,
         None => ConditionReply::default(),
     };
-    let ConditionRequest { group, module, entry_index, entry_term, .. } = asked;
-    // Only a host that waits for a module asks without an entry.
+    let ConditionRequest { group, module, entry_index, entry_term, .. } = request;
+    // Only a host that waits for a module asks without an entry. If the replica does not run, that host is told "not
+    // ready" or "halted" instead of being refused.
     if entry_index == 0 && machines.replica(group).is_none() && machines.will_run(group) {
         return Ok(ConditionReply::default());
     }
@@ -43,12 +45,13 @@ pub async fn condition(
         return Ok(ConditionReply { halted: true, standing, ..ConditionReply::default() });
     }
     let replica = replica(machines, group)?;
-    // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
+    // A host that is stopping counts as halted, because it will soon apply nothing. So does a replica that waits for
+    // another engine: it would hand a leadership straight back.
     let halted = replica.group.status.halted().is_some() || machines.shared().host.leading.is_stopping();
     // Read this first: a module's compilation begins before its entry counts as applied.
     let applied_index = replica.group.applied_ahead();
-    let asked = Digest::try_from(&*module);
-    let module_ready = asked.is_ok_and(|digest| !compiler.is_compiling(&digest));
+    let digest = Digest::try_from(&*module);
+    let module_ready = digest.is_ok_and(|digest| !compiler.is_compiling(&digest));
     let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
     let awaits_engine = replica.group.status.waits_for() == Some(WaitsFor::Entry);
     Ok(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine, standing, ..prepared })
@@ -58,16 +61,17 @@ pub async fn condition(
 pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Instant) -> Vec<GroupMembers> {
     let host = &machines.shared().host;
     let replicas = groups.into_iter().filter_map(|group| machines.replica(group));
-    // One that is catching up would delay the answer.
-    let known = replicas.filter(|replica| replica.votes(host.id())).map(|replica| async move {
+    // Learners are left out, because a replica that is still catching up would delay the answer.
+    let confirmations = replicas.filter(|replica| replica.votes(host.id())).map(|replica| async move {
         replica.until_current(host, deadline).await.ok()?;
         let members = Some(conf_state::to_proto(replica.group.members()));
         Some(GroupMembers { group: replica.group.id, members })
     });
-    futures::future::join_all(known).await.into_iter().flatten().collect()
+    futures::future::join_all(confirmations).await.into_iter().flatten().collect()
 }
 
-/// Where the logs of those groups end in which this host votes. It has acknowledged no later entry.
+/// The last index of this host's log in each of the `groups`. This host has acknowledged no later entry. The index is 0
+/// where this host does not vote, or its log has forked.
 pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
     let own = machines.shared().host.id();
     let voter = |group| machines.replica(group).filter(|one| one.votes(own) && !one.group.status.has_forked());
@@ -75,9 +79,10 @@ pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
     LogEndsReply { last_indexes: ends.collect() }
 }
 
-/// Answers a read that another host cannot answer itself, if the machine still has the name that the caller has resolved.
-pub async fn read(machines: &Machines, asked: ReadRequest) -> Result<ReadReply, Refusal> {
-    let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = asked;
+/// Answers a read that another host cannot answer itself, if the machine still has the name that the caller has
+/// resolved.
+pub async fn read(machines: &Machines, request: ReadRequest) -> Result<ReadReply, Refusal> {
+    let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = request;
     let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
     let machine = machines.of_group(group).ok_or_else(missing)?;
     if let Some(why) = machine.group.status.halted() {

@@ -1,5 +1,6 @@
-//! A host whose replica of the directory is quarantined. Its tokens and names no longer change, so it would accept revoked
-//! tokens, and send writes to machines that have been renamed. Owns that it is not ready, and the refusal of its clients.
+//! A host whose replica of the directory is quarantined. Its tokens and names no longer change, so it would accept
+//! revoked tokens, and send writes to machines that have been renamed. Owns that it is not ready, and the refusal of
+//! its clients.
 
 use telegraft_directory::MAIN_NAME;
 use telegraft_server_access::guard::Guard;
@@ -13,7 +14,8 @@ use crate::modules::descriptors;
 const ADVICE: &str = "While it still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
                       NAME`. Then replace it; docs/operating/repair/quarantined-directory.md has the steps";
 
-/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs them.
+/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs
+/// them.
 const FOR_RESCUE: [&str; 5] = [
     "/telegraft.v1.Cluster/Status",
     "/telegraft.v1.Cluster/Hosts",
@@ -22,7 +24,8 @@ const FOR_RESCUE: [&str; 5] = [
     "/telegraft.v1.Monitor/Diagnose",
 ];
 
-/// It has no details, because the caller is not authenticated: its token may be newer than this host's directory.
+/// The refusal of a client's call. It has no details, because the caller is not authenticated: its token may be newer
+/// than this host's directory.
 fn refusal() -> Refusal {
     let message = format!(
         "this host's copy of the cluster's directory is quarantined, so it serves no clients: ask another host. {ADVICE}"
@@ -40,10 +43,11 @@ impl Machines {
         ))
     }
 
-    /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
-    pub fn directory_trouble(&self, with: &GroupState) -> Option<String> {
+    /// Why the directory has halted on this host, for the status of the machine of `group`. `None` for all machines but
+    /// `main`: the directory has no status of its own, and all hosts have `main`.
+    pub fn directory_trouble(&self, group: &GroupState) -> Option<String> {
         let why = self.directory.group.status.halted()?;
-        (self.shared.host.machine_name(with.id) == MAIN_NAME).then(|| {
+        (self.shared.host.machine_name(group.id) == MAIN_NAME).then(|| {
             self.directory_quarantine().unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
         })
     }
@@ -53,8 +57,8 @@ impl Machines {
         if self.directory.group.status.has_forked() { Err(refusal()) } else { Ok(()) }
     }
 
-    /// Like [`Self::check_directory`], but lets the methods for health and rescue pass. Returns the guard that then replaces
-    /// `guard`: a quarantined directory is never confirmed.
+    /// Like [`Self::check_directory`], but lets the methods for health and rescue pass. Returns the guard that then
+    /// replaces `guard`: a quarantined directory is never confirmed.
     pub fn guard_for_rescue(&self, guard: &Guard, path: &str) -> Result<Option<Guard>, Refusal> {
         match self.check_directory() {
             Err(_) if FOR_RESCUE.contains(&path) || descriptors::is_health(path) => {

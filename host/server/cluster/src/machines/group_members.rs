@@ -15,14 +15,15 @@ use telegraft_server_member::{
 /// host knows them for certain.
 pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
     let directory = host.directory.current();
-    let mut found = BTreeMap::new();
+    let mut members_by_group = BTreeMap::new();
     let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).collect();
     // First the hosts that should vote, and then the others: a machine may still be on those.
-    let turns: Vec<_> = [true, false].iter().flat_map(|which| connected.iter().map(|id| (*which, *id))).collect();
-    for (should_vote, id) in turns {
+    let attempts: Vec<_> = [true, false].iter().flat_map(|which| connected.iter().map(|id| (*which, *id))).collect();
+    for (should_vote, id) in attempts {
         let votes = |group: &u64| directory.machines.get(group).map(|record| record.voters.contains(&id));
         let is_asked = |group: &u64| votes(group) == Some(should_vote);
-        let groups: Vec<u64> = groups.iter().copied().filter(|one| !found.contains_key(one) && is_asked(one)).collect();
+        let groups: Vec<u64> =
+            groups.iter().copied().filter(|one| !members_by_group.contains_key(one) && is_asked(one)).collect();
         if groups.is_empty() {
             continue;
         }
@@ -32,10 +33,11 @@ pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Insta
         let timeout_ms = u64::try_from((timeout * 3 / 4).as_millis()).unwrap_or(u64::MAX);
         if let Ok(reply) = Call::to(host, id).within(timeout).members(MembersRequest { groups, timeout_ms }).await {
             let members = reply.groups.into_iter();
-            found.extend(members.map(|one| (one.group, conf_state::from_proto(one.members.unwrap_or_default()))));
+            members_by_group
+                .extend(members.map(|one| (one.group, conf_state::from_proto(one.members.unwrap_or_default()))));
         }
     }
-    found.into_iter().map(|(group, members)| GroupMembers { group, members }).collect()
+    members_by_group.into_iter().map(|(group, members)| GroupMembers { group, members }).collect()
 }
 
 /// Whether a host still lacks its replica, or its vote, in one of the `groups` that all hosts have.

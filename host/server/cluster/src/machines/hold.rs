@@ -1,9 +1,9 @@
-//! The one rule for what a copy may do. A machine that comes from a backup or a copied disk, or that such a copy of a cluster has
-//! created, is *held*: it serves clients, and sends nothing until an operator releases it. A release is an entry in the machine's log
-//! that names its origin, so it does not count for the next copy.
+//! The one rule for what a copy may do. A machine that comes from a backup or a copied disk, or that such a copy of a
+//! cluster has created, is *held*: it serves clients, and sends nothing until an operator releases it. A release is an
+//! entry in the machine's log that names its origin, so it does not count for the next copy.
 //!
-//! A machine that was *held before* it was saved, or before its cluster was recovered, may be a clone of one that runs. So a restore
-//! leaves a *mark* where a release leaves the origin, and every later copy of the state has it:
+//! A machine that was *held before* it was saved, or before its cluster was recovered, may be a clone of one that runs.
+//! So a restore leaves a *mark* where a release leaves the origin, and every later copy of the state has it:
 //!
 //! | mark | the machine |
 //! |---|---|
@@ -15,19 +15,23 @@ use telegraft_machine::{CallTotals, origin_id};
 use telegraft_proto::internal::{MachineRecord, WebhookRecord};
 use telegraft_server_member::host::state::{HostState, number_of};
 
+/// The base of the marks that name the cluster into which a machine was restored.
 const RESTORED: u64 = 1 << 32;
+/// The mark of a machine that was held before it was restored.
 const HELD_BEFORE: u64 = 1 << 33;
 
+/// Whether the value that a machine stores as its released origin is a mark of a restore, and not an origin.
 fn is_mark(released_origin: u64) -> bool {
     (RESTORED..=HELD_BEFORE).contains(&released_origin)
 }
 
+/// The mark of a machine that was restored into this cluster.
 fn restored_here(host: &HostState) -> u64 {
     RESTORED | origin_id(&host.origin(0)) >> 32
 }
 
-/// The mark for a state that is being restored. `held_as` is its origin if its backup says that it was held: a machine has no mark
-/// if it was recovered, created in a copy, or restored by an earlier release.
+/// The mark for a state that is being restored. `held_as` is its origin if its backup says that it was held: a machine
+/// has no mark if it was recovered, created in a copy, or restored by an earlier release.
 pub(super) fn mark(host: &HostState, released_origin: u64, held_as: Option<&str>) -> u64 {
     let was_held = is_mark(released_origin) || held_as.is_some_and(|origin| number_of(origin) != released_origin);
     if was_held { HELD_BEFORE } else { restored_here(host) }
@@ -43,8 +47,8 @@ pub fn is_held_before(host: &HostState, totals: &CallTotals) -> bool {
 pub enum Activity<'a> {
     /// It sends its module's calls.
     Calls,
-    /// It applies the calls of other machines. These wait only if the restore replaces their senders too, whose calls would
-    /// otherwise reach it in the meantime.
+    /// It applies the calls of other machines. These wait only if the restore replaces their senders too, whose calls
+    /// would otherwise reach it in the meantime.
     Receiving,
     /// It fires alarms. They reach nothing outside by themselves, so they wait only if the restore has asked for that.
     Alarms,
@@ -77,19 +81,23 @@ impl Hold {
 
     /// Whether an activity waits for a release, in a machine whose calls have these totals.
     pub fn stops(&self, activity: Activity<'_>, totals: &CallTotals) -> bool {
-        // Below feature level 11, the directory has marked no copies. Those of that time keep sending what they have sent so far.
+        // Below feature level 11, the directory has marked no copies. Those of that time keep sending what they have
+        // sent so far.
         let is_earlier_copy = self.is_restored || ![0, self.origin].contains(&totals.first_origin);
-        totals.released_origin != self.origin
-            && match activity {
-                Activity::Calls => self.needs_release || is_earlier_copy,
-                Activity::Receiving => self.holds_incoming,
-                // Any release since the restore ends this for good, whichever origins the machine has later.
-                Activity::Alarms => self.alarms == Some(totals.released_origin),
-                Activity::Webhook(webhook, is_in_copy) => {
-                    let is_of_copy = is_earlier_copy || (is_in_copy && !webhook.machines.is_empty());
-                    self.needs_release || (webhook.is_restored && is_of_copy)
-                }
+        if totals.released_origin == self.origin {
+            // This very machine has been released, and not only the one that it is a copy of.
+            return false;
+        }
+        match activity {
+            Activity::Calls => self.needs_release || is_earlier_copy,
+            Activity::Receiving => self.holds_incoming,
+            // Any release since the restore ends this hold permanently, whichever origins the machine has later.
+            Activity::Alarms => self.alarms == Some(totals.released_origin),
+            Activity::Webhook(webhook, is_in_copy) => {
+                let is_of_copy = is_earlier_copy || (is_in_copy && !webhook.machines.is_empty());
+                self.needs_release || (webhook.is_restored && is_of_copy)
             }
+        }
     }
 
     /// Whether the directory has marked the machine, so that an operator was told of its hold.

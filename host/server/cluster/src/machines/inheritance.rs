@@ -1,6 +1,6 @@
-//! Copies the settings of prefixes and the limits of templates from the directory into the log of a machine that this host
-//! leads, and then has `setup` give a new one its module. The leader proposes that entry, and after a rename also a host that
-//! gets a call by the new name. While the machine has them, nothing here has a timer or opens a file.
+//! Copies the settings of prefixes and the limits of templates from the directory into the log of a machine that this
+//! host leads, and then has `setup` give a new one its module. The leader proposes that entry, and after a rename also
+//! a host that gets a call by the new name. While the machine has them, nothing here has a timer or opens a file.
 
 use std::{
     sync::Arc,
@@ -25,14 +25,19 @@ use tokio::sync::Semaphore;
 use super::setup;
 use crate::modules::readiness::Readiness;
 
-/// Maximum number of this host's machines that take settings at once. A prefix may have thousands, whose files are closed.
+/// Maximum number of this host's machines that take settings at once. A prefix may have thousands, whose files are
+/// closed.
 const AT_ONCE_MAX: usize = 16;
 /// Shortest and longest pause after a failed attempt.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// The entry that a machine lacks, by a state of the directory.
+/// The entry that gives a machine the settings and limits that its prefixes have in this state of the directory. `None`
+/// if the machine has them already, is gone, or if the cluster does not know such rules yet.
 fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
-    let record = directory.machines.get(&group).filter(|_| directory.supports(ClusterFeature::Rules))?;
+    if !directory.supports(ClusterFeature::Rules) {
+        return None;
+    }
+    let record = directory.machines.get(&group)?;
     let settings = directory.settings(&record.name).into_iter();
     let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
     let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {
@@ -45,10 +50,10 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
     let version = directory.settings_version();
     let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
     // Calls by a new name wait for the version, even if the values turn out to be the same.
-    let known = machine.inherited();
-    let is_named =
-        record.named_at == 0 || known.as_ref().is_some_and(|known| known.has_version(&entry.origin, record.named_at));
-    (!is_named || !Inherited::covers(known.as_deref(), &entry)).then_some(entry)
+    let inherited = machine.inherited();
+    let has_version_of_name = record.named_at == 0
+        || inherited.as_ref().is_some_and(|inherited| inherited.has_version(&entry.origin, record.named_at));
+    (!has_version_of_name || !Inherited::covers(inherited.as_deref(), &entry)).then_some(entry)
 }
 
 /// Has the entry that a machine lacks applied and made visible, whichever host leads. `None` if that has failed.
@@ -100,7 +105,8 @@ pub async fn until_inherited(
     Ok(())
 }
 
-/// The parts of a machine that its settings need.
+/// The task that keeps one machine's inherited settings and limits equal to those in the directory, while this host
+/// leads the machine.
 pub struct Heir {
     /// This host.
     pub host: Arc<HostState>,
@@ -117,20 +123,20 @@ pub struct Heir {
 }
 
 impl Heir {
-    /// Looks at the settings whenever they or the leader have changed. Runs as long as the machine's task.
+    /// Synchronizes the settings whenever they or the leader have changed. Runs as long as the machine's replica.
     pub async fn run(self) {
         let mut leadership = self.group.watch_leadership();
         let mut rules = self.host.directory.watch_settings();
-        let mut current_in = None;
+        let mut current_in_term = None;
         loop {
             let term = self.group.leadership().term;
-            let mut pauses = PAUSES;
-            // Most machines have no such settings, so their task stays small.
+            let mut backoff = PAUSES;
+            // The future is boxed, so that the tasks of the many machines without such settings stay small.
             while self.group.leads()
-                && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in)).await
+                && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in_term)).await
             {
                 tracing::debug!(group = self.group.id, refusal = %chain(&refusal), "the settings of prefixes have to wait");
-                tokio::time::sleep(pauses.pause()).await;
+                tokio::time::sleep(backoff.pause()).await;
             }
             if self.group.leadership().term != term {
                 continue;
@@ -142,40 +148,45 @@ impl Heir {
         }
     }
 
-    /// The module comes last, because its `init` may read the settings.
-    async fn take_all(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
-        self.inherit(term, current_in).await?;
+    /// Gives the machine its inherited settings, and then its template's module if it is owed one. The module comes
+    /// last, because its `init` may read the settings.
+    async fn take_all(&self, term: u64, current_in_term: &mut Option<u64>) -> Result<(), Refusal> {
+        self.inherit(term, current_in_term).await?;
         setup::activate_owed(&self.host, &self.group, &self.machine, &self.writes, &self.readiness).await
     }
 
-    /// Proposes the entry that the machine lacks, if any. `current_in` is the term in which this replica is known to have applied
-    /// all such entries.
-    async fn inherit(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
+    /// Proposes the entry that the machine lacks, if any.
+    ///
+    /// `current_in_term` is the term in which this replica is known to have applied all such entries. In any other
+    /// term, it first catches up: an entry of an earlier leader may still be on its way, and change the settings after
+    /// they were compared.
+    async fn inherit(&self, term: u64, current_in_term: &mut Option<u64>) -> Result<(), Refusal> {
         static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
         let Self { host, group, machine, node, writes, .. } = self;
-        let lacks = || lacking(host, &host.directory.current(), group.id, machine);
-        if *current_in != Some(term) && host.directory.current().settings_version() > 0 {
+        let missing_entry = || lacking(host, &host.directory.current(), group.id, machine);
+        if *current_in_term != Some(term) && host.directory.current().settings_version() > 0 {
             until_linearizable(host, group, node, writes.deadline(None)).await?;
-            *current_in = Some(term);
+            *current_in_term = Some(term);
         }
-        if lacks().is_none() {
+        if missing_entry().is_none() {
             return Ok(());
         }
-        let _turn = TURNS.acquire().await;
+        let _permit = TURNS.acquire().await;
         let not_now = |why| Refusal::new(Cause::NotCaughtUp, why);
         // A directory that is behind would bring back values that an operator has seen go.
         host.confirmations.confirm().await.ok_or_else(|| not_now("the directory is not confirmed"))?;
-        let Some(entry) = lacks() else { return Ok(()) };
+        let Some(entry) = missing_entry() else { return Ok(()) };
         let command = Command { body: Some(Body::InheritSettings(entry)), ..Command::default() };
-        // If the outcome is not learned, the entry may still be applied.
-        let before = current_in.take();
+        // If this host does not learn the outcome, the entry may still be applied later, so the next attempt must catch
+        // up first.
+        let before = current_in_term.take();
         let deadline = writes.deadline(None);
         let (index, _) =
             writes.submit_here(command, deadline).await.ok_or_else(|| not_now("this host does not lead"))??;
         if !group.until_visible(index, deadline).await {
             return Err(not_now("the entry is not visible"));
         }
-        *current_in = before;
+        *current_in_term = before;
         Ok(())
     }
 }

@@ -12,24 +12,30 @@ use telegraft_server_base::refusal::Refusal;
 /// # Errors
 ///
 /// Refuses a request that sets no limit, or a limit outside its range: the machine would silently correct the value.
-pub fn checked(asked: Option<v1::Limits>) -> Result<internal::Limits, Refusal> {
-    let asked = to_internal(&asked.unwrap_or_default());
-    if asked == internal::Limits::default() {
+pub fn checked(requested: Option<v1::Limits>) -> Result<internal::Limits, Refusal> {
+    let requested = to_internal(&requested.unwrap_or_default());
+    if requested == internal::Limits::default() {
         return Err(Refusal::bad_call("the request sets no limit: set at least one to a value greater than 0"));
     }
     let [min, max] = [Limits::MIN, Limits::MAX].map(|bound| internal::Limits::from(bound).named());
-    let wrong: Vec<String> = asked
+    let problems: Vec<String> = requested
         .named()
         .into_iter()
         .zip(min.into_iter().zip(max))
-        .filter_map(|((name, asked), ((_, least), (_, most)))| match asked {
-            0 => None,
-            _ if asked > most => Some(format!("{name} can be at most {most}, but {asked} was requested")),
-            _ if asked < least => Some(format!("{name} must be at least {least}, but {asked} was requested")),
-            _ => None,
+        .filter_map(|((name, value), ((_, least), (_, most)))| {
+            if value == 0 {
+                // The request does not set this limit.
+                None
+            } else if value > most {
+                Some(format!("{name} can be at most {most}, but {value} was requested"))
+            } else if value < least {
+                Some(format!("{name} must be at least {least}, but {value} was requested"))
+            } else {
+                None
+            }
         })
         .collect();
-    if wrong.is_empty() { Ok(asked) } else { Err(Refusal::bad_call(wrong.join("; "))) }
+    if problems.is_empty() { Ok(requested) } else { Err(Refusal::bad_call(problems.join("; "))) }
 }
 
 /// The answer with the `limits` that hold at a log index. `used` is the logical size of the data.

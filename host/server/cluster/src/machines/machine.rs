@@ -69,15 +69,18 @@ impl Machine {
         CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held, alarms_held }
     }
 
-    /// The machine's record in a state of the directory, if its name there is the one that the machine has at its newest applied entry.
-    /// Whatever the machine sends must take its name, and what belongs to that, from one such state. `None` between two names.
+    /// The machine's record in a state of the directory, if the name in that record is the one that the machine has at
+    /// its newest applied entry. `None` while the machine is between two names.
+    ///
+    /// Whatever the machine sends must take its name, and the rules that belong to the name, from one such state.
     pub fn record_in<'s>(&self, state: &'s State) -> Option<&'s MachineRecord> {
         let record = state.machines.get(&self.group.id)?;
         (!record.sealing && record.epoch >= self.reader.fence() && self.has_settings_since(record.named_at))
             .then_some(record)
     }
 
-    /// Whether the machine has the settings that the rename at this index of the directory has given it; 0 stands for none.
+    /// Whether the machine has the settings that the rename at this index of the directory has given it; 0 stands for
+    /// none.
     pub fn has_settings_since(&self, named_at: u64) -> bool {
         named_at == 0 || self.reader.inherited().is_some_and(|known| known.has_version(&self.origin, named_at))
     }
@@ -85,7 +88,7 @@ impl Machine {
     /// Has the machine take the settings of a new name, without waiting for its leader, whose directory may be behind.
     pub(super) async fn take_settings_since(&self, named_at: u64, deadline: Instant) -> Result<(), Refusal> {
         let take = async {
-            let _turn = self.renaming.lock().await;
+            let _renaming = self.renaming.lock().await;
             self.group.refresh().await;
             if self.has_settings_since(named_at) {
                 return Some(());

@@ -23,9 +23,10 @@ impl Named {
         self.find(timeout, || self.is_query_here(method)).await
     }
 
+    /// Like [`Self::is_query`], from what this replica has applied so far.
     fn is_query_here(&self, method: &str) -> Result<bool, Refusal> {
-        // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
-        // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
+        // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the
+        // engine. But its module may be outdated, so this host cannot tell which methods exist and which are reads.
         let is_query = || self.reader.active().and_then(|active| active.is_query(method));
         match self.group.status.now() {
             ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(self.halted(&why)),

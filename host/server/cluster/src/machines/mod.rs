@@ -1,5 +1,5 @@
-//! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as the
-//! directory says, tells the features, and finds machines for calls.
+//! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as
+//! the directory says, tells the features, and finds machines for calls.
 //!
 //! | file | owns |
 //! |---|---|
@@ -8,16 +8,16 @@
 //! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
 //! | `follow`, `elsewhere`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
 //! | `failover` | when a forwarded call goes to another replica |
-//! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
-//! | `calls`, `record`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
+//! | `resolved`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
+//! | `calls`, `call_recorder`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
 //! | `setup`, `template_services` | how a new machine gets its template's module; the methods that it will have |
-//! | `beginning`, `limits` | what a new machine begins with; limits |
+//! | `initial_config`, `limits` | what a new machine begins with; limits |
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
-//! | `rebuild`, `resume`, `orders`, `room`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
+//! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
-//! | `withheld`, `frozen` | a directory that is too old, or quarantined |
+//! | `withheld`, `quarantine` | a directory that is too old, or quarantined |
 //! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
 //! | `startup` | how far the replicas have come since this host's start |
 //! | `for_peers` | what other hosts ask about replicas |
@@ -112,11 +112,13 @@ use crate::modules::{
     trials::{TrialRoom, Trials},
 };
 
-/// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
+/// Maximum time for which a call waits until its machine runs.
 const START_PATIENCE: Duration = Duration::from_secs(2);
+/// Interval at which such a call checks whether the machine runs.
 const START_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum time for which a replica that stops waits for the work in its folder. That may hang, and other machines wait meanwhile.
+/// Maximum time for which a replica that stops waits for the work in its folder. That may hang, and other machines wait
+/// meanwhile.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Number of machines that a periodic task looks at in its usual interval.
@@ -130,14 +132,14 @@ pub enum Logs {
     Memory(MemoryStore),
 }
 
-/// What runs on top of the replicas of a host, such as backups or webhooks. A feature owns its state, and is told what happens to
-/// the machines. It keeps no `Machines` in that state, which would keep both alive.
+/// What runs on top of the replicas of a host, such as backups or webhooks. A feature owns its state, and is told what
+/// happens to the machines. It keeps no `Machines` in that state, which would keep both alive.
 pub trait Feature: Send + Sync {
     /// Starts the feature's tasks, once the directory runs.
     fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
 
-    /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to [`Replica::add_task`], and
-    /// its group's `watch_leadership` tells them when it leads.
+    /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to
+    /// [`Replica::add_task`], and its group's `watch_leadership` tells them when it leads.
     fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
 
     /// A machine's replica is about to be removed from this host, with its data. That waits for the result.
@@ -153,7 +155,8 @@ pub trait Feature: Send + Sync {
         None
     }
 
-    /// Adds what an operator should know of a subject now. Runs on an I/O thread, and for each machine that is shown, so it must be cheap.
+    /// Adds what an operator should know of a subject now. Runs on an I/O thread, and for each machine that is shown,
+    /// so it must be cheap.
     fn report(&self, _machines: &Machines, _subject: Subject<'_>, _problems: &mut Problems) {}
 
     /// Adds the feature's metrics of the whole host.
@@ -172,8 +175,9 @@ pub struct Machines {
     compiler: Compiler,
     pub(crate) modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
-    /// The room for trials, in which backups are prepared too.
+    /// The slot and the folder for trials, in which backups are prepared too.
     pub trial_room: Arc<TrialRoom>,
+    /// Lets only one task at a time take or remove snapshots, or compact a log.
     snapshot_turn: Arc<tokio::sync::Mutex<()>>,
     checkpoint_turn: checkpoints::Turn,
     /// The directory's replica, which runs as long as the host.
@@ -181,6 +185,7 @@ pub struct Machines {
     running: RwLock<BTreeMap<u64, Arc<Machine>>>,
     /// Whether some machines up to the group `last_noted` have no replica on this host.
     some_are_elsewhere: AtomicBool,
+    /// The directory's newest group that `follow` has examined.
     last_noted: AtomicU64,
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
@@ -197,8 +202,8 @@ thread_safe!(
 );
 
 impl Machines {
-    /// Starts the directory, the machine `main` if the directory already knows it, and the features. Must be called within the
-    /// runtime.
+    /// Starts the directory, the machine `main` if the directory already knows it, and the features. Must be called
+    /// within the runtime.
     ///
     /// # Errors
     ///
@@ -237,14 +242,18 @@ impl Machines {
         };
         let state = machines.shared.host.directory.current();
         machines.clear_dropped(&state)?;
-        // The host is ready with this one; `follow_directory` starts the others. If modules must be fetched first, it starts this
-        // one too.
-        let has_all = || state.modules.iter().all(|(digest, module)| machines.modules.files.has(digest, module));
-        if let Some(main) = state.machine(MAIN_NAME).filter(|_| has_all())
+        // The host is ready once `main` runs, so that is started here, and `follow_directory` starts the other
+        // machines. If modules must be fetched first, `follow_directory` starts `main` too.
+        let has_all_modules =
+            || state.modules.iter().all(|(digest, module)| machines.modules.files.has(digest, module));
+        if let Some(main) = state.machine(MAIN_NAME)
+            && has_all_modules()
             && let Err(error) = machines.start_one(main)
         {
-            // A damaged module is set aside when it is read, and then fetched.
-            ensure!(!has_all() || machines.has_others_than_main() || is_lack_of_space(&error), error);
+            // A damaged module is set aside when it is read, so it is missing now, and will be fetched. The host also
+            // keeps running if it has other machines to serve, or only lacks disk space.
+            let may_continue = !has_all_modules() || machines.has_others_than_main() || is_lack_of_space(&error);
+            ensure!(may_continue, error);
             machines.set_failed(main, chain(&*error));
         }
         let machines = Arc::new(machines);
@@ -259,8 +268,9 @@ impl Machines {
         prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
     ) -> bool {
         let machines = self.clone();
-        let of = record.clone();
-        let started = spawn_blocking(move || prepare(&machines, &of).and_then(|()| machines.start_one(&of)));
+        let own_record = record.clone();
+        let started =
+            spawn_blocking(move || prepare(&machines, &own_record).and_then(|()| machines.start_one(&own_record)));
         let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
         self.set_failed(&record, chain(&*error));
         false
@@ -293,6 +303,8 @@ impl Machines {
         failed.insert(group, why);
     }
 
+    /// Opens a machine's data, starts its replica and its tasks, tells the features, and lets calls find it. `given_up`
+    /// has the promises of an earlier replica of the machine on this host.
     fn start_machine<S: LogReader>(
         &self,
         record: &MachineRecord,
@@ -303,12 +315,14 @@ impl Machines {
         let faults = &self.shared.faults;
         let folder = self.machine_folder(record.group);
         if given_up.is_some() && log.last_index() == 0 {
-            // A snapshot may have arrived while the earlier replica stopped.
+            // The new replica begins empty, but a snapshot may have arrived in the folder while the earlier replica
+            // stopped.
             remove_folder(&folder)?;
             if !has_replica(record, host.id()) {
                 return Ok(());
             }
         } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
+            // This is the first start of a machine that was restored from a backup on this host.
             restores::place(host, record, &folder)?;
         }
         let blame = Blame::begin(record.group, record.resumed(), Work::Open);
@@ -322,9 +336,9 @@ impl Machines {
         let node = replica.node.clone();
         let writes = replica.writes.clone();
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
-        let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
+        let log = Arc::new(applied_log::AppliedLog { storage: log, group: group.clone() });
         let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
-        let heir = Heir {
+        let settings_sync = Heir {
             host: host.clone(),
             group: group.clone(),
             machine: reader.clone(),
@@ -332,7 +346,7 @@ impl Machines {
             writes: writes.clone(),
             readiness: readiness.clone(),
         };
-        replica.add_task(spawn_task("settings", faults.clone(), heir.run()));
+        replica.add_task(spawn_task("settings", faults.clone(), settings_sync.run()));
         let machine = Machine {
             host: host.clone(),
             group: group.clone(),
@@ -379,6 +393,7 @@ impl Machines {
         tracing::info!(group, "the machine was dropped");
     }
 
+    /// Stops a machine's replica if it runs, and forgets that its start has failed. Keeps its data. Blocks.
     fn stop_one(&self, group: u64) {
         self.shared.groups.forget(group);
         let running = self.running.write().remove(&group);
@@ -410,6 +425,8 @@ impl Machines {
         Ok(())
     }
 
+    /// Removes the log and the folder of a replica whose promises are recorded in `given_up`, and then records that
+    /// they are gone.
     fn remove_given_up(&self, group: u64, given_up: GivenUp) -> anyhow::Result<()> {
         ensure!(self.shared.log.remove(group), "the host is stopping");
         remove_folder(&self.machine_folder(group))?;
@@ -418,10 +435,16 @@ impl Machines {
 
     /// What this host has of a machine, which may be on other hosts now.
     pub fn stored(&self, group: u64) -> Stored {
-        tokio::task::block_in_place(|| match GivenUp::read(&self.shared.host.settings.data_dir, group) {
-            _ if self.machine_folder(group).is_dir() => Stored::Data,
-            Ok(None) => Stored::Nothing,
-            Ok(Some(_)) | Err(_) => Stored::Promises,
+        tokio::task::block_in_place(|| {
+            let given_up = GivenUp::read(&self.shared.host.settings.data_dir, group);
+            if self.machine_folder(group).is_dir() {
+                return Stored::Data;
+            }
+            match given_up {
+                Ok(None) => Stored::Nothing,
+                // A record that cannot be read may have promises too.
+                Ok(Some(_)) | Err(_) => Stored::Promises,
+            }
         })
     }
 
@@ -466,7 +489,8 @@ impl Machines {
         Ok(())
     }
 
-    /// Waits for the turn to take a snapshot. Until the result is dropped, no other task takes or removes one, or compacts a log.
+    /// Waits for the lock on snapshots. Until the result is dropped, no other task takes or removes a snapshot, or
+    /// compacts a log.
     pub async fn snapshot_turn(&self) -> OwnedMutexGuard<()> {
         self.snapshot_turn.clone().lock_owned().await
     }
@@ -476,16 +500,17 @@ impl Machines {
         self.running.read().values().cloned().collect()
     }
 
-    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
+    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones
+    /// cost little.
     pub fn scan_interval(&self, usual: Duration) -> Duration {
         let running = self.running.read().len();
         usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
     }
 
     /// The active modules of all machines that run on this host, each once, with that of `main` first.
-    pub fn active_modules(&self, of_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
+    pub fn active_modules(&self, includes_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
         let mut digests = BTreeSet::new();
-        let machines = self.all().into_iter().filter(|machine| of_group(machine.group.id));
+        let machines = self.all().into_iter().filter(|machine| includes_group(machine.group.id));
         let active = machines.filter_map(|machine| machine.reader.active());
         active.filter(|active| digests.insert(active.record.digest)).collect()
     }
@@ -563,14 +588,15 @@ impl Machines {
 
     /// The machine of a group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
     async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             if let Some(machine) = self.of_group(group) {
                 return Some(machine);
             }
-            if !self.will_run(group) || begun.elapsed() > START_PATIENCE {
+            if !self.will_run(group) || started_at.elapsed() > START_PATIENCE {
                 return None;
             }
+            // This puts the group's start ahead of the other machines that wait for theirs.
             self.shared.groups.want(group, None);
             tokio::time::sleep(START_INTERVAL).await;
         }
@@ -645,6 +671,7 @@ impl Machines {
     }
 }
 
+/// Opens the directory, and starts its replica. The first voter of its group is the host that has founded the cluster.
 fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> anyhow::Result<Replica> {
     let founder = [shared.host.member.founder];
     match logs {
@@ -672,7 +699,8 @@ fn remove_folder(folder: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Whether a machine could not be started only because the disk has no room for it. The host then runs, and tries again.
+/// Whether a machine could not be started only because the disk has no room for it. The host then runs, and tries
+/// again.
 fn is_lack_of_space(error: &anyhow::Error) -> bool {
     error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::NoSpace)
 }

@@ -1,6 +1,6 @@
-//! A machine as a call has found it by its name. Owns the rule that the call reaches the machine only while it has that name:
-//! the call carries the epoch that the directory had for the machine, and the machine's fence refuses lower ones. So the
-//! permissions that were checked for the name hold for the machine, however far this host's directory is behind.
+//! A machine as a call has found it by its name. Owns the rule that the call reaches the machine only while it has that
+//! name: the call carries the epoch that the directory had for the machine, and the machine's fence refuses lower ones.
+//! So the permissions that were checked for the name hold for the machine, however far this host's directory is behind.
 
 use std::{
     ops::Deref,
@@ -32,8 +32,11 @@ pub struct Named {
     pub machine: Arc<Machine>,
     /// The epoch of its name.
     pub epoch: u64,
+    /// Whether the machine was restored, and takes no writes until its other hosts have copied its data.
     awaits_copies: bool,
+    /// The index of the directory's entry that has renamed the machine; 0 if it was never renamed.
     named_at: u64,
+    /// Set if the commands are steps of a revision; see [`Self::in_turn`].
     turn: Option<RevisionTurn>,
 }
 
@@ -46,7 +49,9 @@ impl Deref for Named {
 }
 
 impl Named {
-    /// This machine for the changes of a caller. If that is a revision, the machine refuses them once it has a later one's.
+    /// This machine, prepared for the changes of a caller. If the caller deploys a revision, each command then carries
+    /// the revision's place in the directory's log, and the machine rejects the command if it has already applied one
+    /// of a later revision.
     pub(crate) async fn in_turn(&self, who: &Who) -> Result<Self, Refusal> {
         let origin = self.host.origin_number(self.group.id);
         let turn = check_fence(&self.host, who).await?.map(|index| RevisionTurn { origin, index });
@@ -70,6 +75,8 @@ impl Named {
         self.check_epoch(self.epoch)
     }
 
+    /// Waits a moment until the other hosts of a restored machine have copied its data. Uses at most half of the call's
+    /// time.
     async fn until_copied(&self, deadline: Instant) -> Result<(), Refusal> {
         let time = CHANGE_PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
         if until_record(&self.host, self.group.id, time, |record| !record.awaits_copies).await {
@@ -92,12 +99,12 @@ impl Machine {
 }
 
 impl Machines {
-    /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
-    /// has applied.
+    /// Like [`Self::named_for_calls`], for a caller that reads through the machine's reader itself. Also makes the
+    /// writes that this host has applied visible to that reader.
     pub async fn named(&self, name: &str) -> Result<Named, Refusal> {
-        let named = self.named_for_calls(name).await?;
-        named.group.refresh().await;
-        named.check_name().map(|()| named)
+        let machine = self.named_for_calls(name).await?;
+        machine.group.refresh().await;
+        machine.check_name().map(|()| machine)
     }
 
     /// The machine with this name; an empty name stands for `main`. After a start of the host, waits until the machine
@@ -107,24 +114,26 @@ impl Machines {
     ///
     /// Fails if no machine has this name, if it is sealed, or if it cannot be started on this host.
     pub async fn named_for_calls(&self, name: &str) -> Result<Named, Refusal> {
-        let (named, is_sealing) = self.resolve(name).await?;
-        let named = if is_sealing || named.check_name().is_err() {
-            Box::pin(self.after_seal(name, named)).await?
+        let (machine, is_sealing) = self.resolve(name).await?;
+        let machine = if is_sealing || machine.check_name().is_err() {
+            Box::pin(self.after_seal(name, machine)).await?
         } else {
-            named
+            machine
         };
-        // A halted replica takes no entry, and its callers must learn why.
-        if !named.has_settings_since(named.named_at) && named.group.status.halted().is_none() {
-            Box::pin(named.take_settings_since(named.named_at, Instant::now() + SETTINGS_PATIENCE)).await?;
+        // A renamed machine must have the settings of its new name before it answers. A halted replica cannot apply
+        // them, so its callers do not wait here, and get the refusal that explains the halt.
+        if !machine.has_settings_since(machine.named_at) && machine.group.status.halted().is_none() {
+            Box::pin(machine.take_settings_since(machine.named_at, Instant::now() + SETTINGS_PATIENCE)).await?;
         }
-        Ok(named)
+        Ok(machine)
     }
 
     /// The machine with this name, when a backup of it would have every write that was acknowledged before.
     ///
     /// # Errors
     ///
-    /// See [`Self::named_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms it.
+    /// See [`Self::named_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms
+    /// it.
     pub async fn ready_for_backup(&self, name: &str, timeout: Option<Duration>) -> Result<Named, Refusal> {
         let machine = self.named_for_backup(name).await?;
         let group = &machine.group;
@@ -139,18 +148,19 @@ impl Machines {
         Ok(machine)
     }
 
-    /// Like [`Self::named`], but a quarantined directory never learns of a new epoch, so its names pass every fence: a backup
-    /// is the only way to save a machine that has no other replica.
+    /// Like [`Self::named`], but if this host's directory is quarantined, the result passes every fence. Such a
+    /// directory never learns of a new epoch, and a backup is the only way to save a machine that has no other replica.
     async fn named_for_backup(&self, name: &str) -> Result<Named, Refusal> {
         if self.check_directory().is_ok() {
             return self.named(name).await;
         }
-        let (named, _) = self.resolve(name).await?;
-        named.group.refresh().await;
-        Ok(Named { epoch: u64::MAX, ..named })
+        let (machine, _) = self.resolve(name).await?;
+        machine.group.refresh().await;
+        Ok(Named { epoch: u64::MAX, ..machine })
     }
 
-    /// Resolves a name again when the directory has ended the epoch of `old`.
+    /// Resolves a name again after its machine `old` was found sealed, or being sealed. First waits a moment for the
+    /// directory to record the result, such as a rename, with a new epoch.
     async fn after_seal(&self, name: &str, old: Named) -> Result<Named, Refusal> {
         let host = &self.shared.host;
         let group = old.group.id;
@@ -159,12 +169,12 @@ impl Machines {
         if !has_ended && fence > old.epoch {
             self.end_lost_intent(Fence { group, epoch: fence }).await;
         }
-        let (named, _) = self.resolve(name).await?;
-        named.check_name().map(|()| named)
+        let (machine, _) = self.resolve(name).await?;
+        machine.check_name().map(|()| machine)
     }
 
-    /// Opens a machine with a fence of which the directory knows nothing. A cluster has such a one if it was recovered from a
-    /// host whose directory was behind.
+    /// Unseals a machine with a fence of which the directory knows nothing, so that nobody would ever finish or undo
+    /// the seal. That happens if the cluster was recovered from a host whose directory was behind.
     async fn end_lost_intent(&self, fence: Fence) {
         let host = &self.shared.host;
         let deadline = Instant::now() + CHANGE_PATIENCE;
@@ -172,6 +182,8 @@ impl Machines {
             let state = host.directory.current();
             state.machines.get(&fence.group).is_some_and(|record| !record.sealing && record.epoch < fence.epoch)
         };
+        // Only a directory that a majority has confirmed proves that the seal is orphaned. The first look avoids asking
+        // in vain.
         if is_lost() && self.current_directory(deadline).await.is_ok() && is_lost() {
             sealing::undo(&self.directory.writes, vec![fence]).await;
         }

@@ -1,5 +1,5 @@
-//! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with them as
-//! options, and starts again when a new order concerns it.
+//! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with
+//! them as options, and starts again when a new order concerns it.
 
 use std::{fmt, sync::Arc};
 
@@ -15,6 +15,7 @@ use telegraft_server_transport::connections;
 
 use super::{Machines, room};
 
+/// What a machine needs to know of this host.
 struct ThisHost(Arc<HostState>);
 
 impl Surroundings for ThisHost {
@@ -34,13 +35,15 @@ impl fmt::Debug for ThisHost {
 }
 
 impl Machines {
-    /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
+    /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has
+    /// crashed the host repeatedly.
     pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
         let host = &self.shared.host;
         let crash = self.shared.crashes.repeated(record.group, record.resumed());
         if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
             bail!(crash.stop(&record.name).why);
         }
+        // A stand-in is the one replica that an order to resume allows to apply a range of entries with its own engine.
         let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
         let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
         Ok(MachineOptions {
@@ -60,8 +63,9 @@ impl Machines {
         })
     }
 
-    /// Whether the replica of a machine was started before the newest order, and that concerns it. One that runs may still be on
-    /// its way to the entry.
+    /// Whether the replica of a machine must be restarted for the newest order to resume. That is so if it was started
+    /// before the order, and has halted, is going to halt at an entry that has crashed the host, or would treat entries
+    /// differently.
     pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
         let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
         let group = &replica.group;
@@ -72,7 +76,7 @@ impl Machines {
 
     /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
     pub(super) async fn start_again(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
-        let _turn = self.snapshot_turn().await;
+        let _snapshot_lock = self.snapshot_turn().await;
         tracing::info!(group = record.group, "the machine starts again, because it was resumed");
         let stop = |machines: &Self, record: &MachineRecord| {
             machines.stop_one(record.group);

@@ -9,8 +9,8 @@ use super::Machine;
 /// A machine, and a feature's state of it.
 pub type Entry<T> = (Arc<Machine>, Arc<T>);
 
-/// A value for each machine that runs on this host. A replica that is started again gets a new one, and a call that still holds
-/// the earlier replica finds none.
+/// A value for each machine that runs on this host. A replica that is started again gets a new one, and a call that
+/// still holds the earlier replica finds none.
 pub struct PerMachine<T>(RwLock<BTreeMap<u64, Entry<T>>>);
 
 impl<T> Default for PerMachine<T> {

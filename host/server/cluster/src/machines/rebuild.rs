@@ -62,7 +62,7 @@ impl Machines {
             replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
             replica.transfers.before_stop().await;
         }
-        let _turn = self.snapshot_turn().await;
+        let _snapshot_lock = self.snapshot_turn().await;
         let replace = move |machines: &Self, record: &MachineRecord| {
             // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again and again.
             if machines.replica(group).is_some() || machines.failed(group).is_none() {
@@ -97,14 +97,14 @@ impl Machines {
             return None;
         }
         let machines = self.clone();
-        let found = spawn_blocking(move || {
+        let search = spawn_blocking(move || {
             let Logs::Durable(logs) = &machines.logs else { return None };
             let data_dir = &machines.shared.host.settings.data_dir;
             let is_recorded = |group: &u64| data_dir.join(format!("{}{group}", damaged_log::RECORD)).exists();
             let is_corrupt = |group: &u64| matches!(logs.group_lazily(*group), Err(OpenError::Corrupt { .. }));
             quarantined.into_iter().find(is_recorded).or_else(|| failed.into_keys().find(is_corrupt))
         });
-        Some(match found.await.ok()?? {
+        Some(match search.await.ok()?? {
             DIRECTORY_GROUP => "its log of the directory is damaged".to_owned(),
             group => format!("its log of the machine {} is damaged", self.shared.host.machine_name(group)),
         })
@@ -137,8 +137,8 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
     }
     let before = machines.of_group(group).map(|machine| machine.group.clone());
     let checking = machines.clone();
-    let of = record.clone();
-    let trusted = spawn_blocking(move || check(&checking, &of)).await;
+    let own_record = record.clone();
+    let trusted = spawn_blocking(move || check(&checking, &own_record)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
     if let Some(machine) = machines.of_group(group)
         && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))

@@ -1,5 +1,5 @@
-//! What is recorded of a client's write or read, whichever service it came by: its meters, its span, and a line in the log
-//! if it was slow.
+//! What is recorded of a client's write or read, whichever service it came by: its meters, its span, and a line in the
+//! log if it was slow.
 
 use std::{sync::Arc, time::Instant};
 

@@ -1,5 +1,5 @@
-//! Backups from which machines are being created on this host: receives and checks them, moves their files to the machines,
-//! and removes those that no machine needs.
+//! Backups from which machines are being created on this host: receives and checks them, moves their files to the
+//! machines, and removes those that no machine needs.
 
 use std::{
     fs, io,
@@ -31,8 +31,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How long to wait for entries that were proposed before this host's start.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that machine
-/// still applies meanwhile, and make the writes that are in doubt there expire.
+/// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that
+/// machine still applies meanwhile, and make the writes that are in doubt there expire.
 const SKIPPED_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
 /// Maximum index of a machine that is replaced. No log gets so far, and JSON's numbers hold twice as much.
 const REPLACED_INDEX_MAX: u64 = 1 << 52;
@@ -65,9 +65,9 @@ fn drafts_folder(host: &HostState) -> PathBuf {
     anchor::resolve(&host.settings.data_dir.join(MACHINES_FOLDER)).join(RESTORES_FOLDER)
 }
 
-/// Moves a folder durably. To another disk it is copied by way of `draft`, so that a crash leaves no machine with a part of its
-/// files. A copy leaves `left_bytes` of that disk free.
-fn move_folder(from: &Path, to: &Path, draft: &Path, left_bytes: u64) -> anyhow::Result<()> {
+/// Moves a folder durably. To another disk it is copied by way of `draft`, so that a crash leaves no machine with a
+/// part of its files. A copy leaves `reserve_bytes` of that disk free.
+fn move_folder(from: &Path, to: &Path, draft: &Path, reserve_bytes: u64) -> anyhow::Result<()> {
     let sync_destination = || fs::File::open(to.parent().unwrap_or(to))?.sync_all();
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
@@ -76,7 +76,7 @@ fn move_folder(from: &Path, to: &Path, draft: &Path, left_bytes: u64) -> anyhow:
     if draft.exists() {
         fs::remove_dir_all(draft)?;
     }
-    if let Err(error) = copy_durably(from, draft, left_bytes) {
+    if let Err(error) = copy_durably(from, draft, reserve_bytes) {
         // The next attempt begins again, and the other machines may need the space until then.
         let _ = fs::remove_dir_all(draft);
         return Err(error);
@@ -86,16 +86,18 @@ fn move_folder(from: &Path, to: &Path, draft: &Path, left_bytes: u64) -> anyhow:
     Ok(fs::remove_dir_all(from)?)
 }
 
-fn copy_durably(from: &Path, to: &Path, left_bytes: u64) -> anyhow::Result<()> {
+/// Copies a folder with all that is in it, and syncs each file and folder. Fails before a file would leave less than
+/// `reserve_bytes` free.
+fn copy_durably(from: &Path, to: &Path, reserve_bytes: u64) -> anyhow::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         let copy = to.join(entry.file_name());
         if metadata.is_dir() {
-            copy_durably(&entry.path(), &copy, left_bytes)?;
+            copy_durably(&entry.path(), &copy, reserve_bytes)?;
         } else {
-            check_space(to, metadata.len(), left_bytes)?;
+            check_space(to, metadata.len(), reserve_bytes)?;
             fs::copy(entry.path(), &copy)?;
             fs::File::open(&copy)?.sync_all()?;
         }
@@ -103,13 +105,14 @@ fn copy_durably(from: &Path, to: &Path, left_bytes: u64) -> anyhow::Result<()> {
     Ok(fs::File::open(to)?.sync_all()?)
 }
 
-/// Removes the backups that are there now, before the first request, and from which no machine was created.
+/// Removes the backups that an earlier process has left, unless a machine was created from them. The folders are listed
+/// at once, before this host takes requests, so that the returned task cannot remove the backup of a new restore.
 pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Future<Output = ()> {
     let folders = [host.settings.data_dir.join(RESTORES_FOLDER), drafts_folder(&host)];
     let listings = folders.iter().filter_map(|folder| fs::read_dir(folder).ok());
-    let there: Vec<PathBuf> = listings.flatten().flatten().map(|entry| entry.path()).collect();
+    let leftovers: Vec<PathBuf> = listings.flatten().flatten().map(|entry| entry.path()).collect();
     async move {
-        if there.is_empty() {
+        if leftovers.is_empty() {
             return;
         }
         // A machine may have been created of which this host has not heard yet.
@@ -127,7 +130,7 @@ pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Futu
             // The directory is being rebuilt.
             return;
         }
-        for path in there {
+        for path in leftovers {
             let name = path.file_name().unwrap_or_default();
             if !state.machines.values().any(|machine| *machine.restored == *name)
                 && let Err(error) = tokio::fs::remove_dir_all(&path).await
@@ -138,7 +141,8 @@ pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Futu
     }
 }
 
-/// The files of a machine that is to be restored from a backup. They are removed on drop, unless the machine was created.
+/// The files of a machine that is to be restored from a backup. They are removed on drop, unless the machine was
+/// created.
 pub struct Restored {
     folder: PathBuf,
     /// The modules that the cluster must get first, with their files.
@@ -152,42 +156,49 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Receives a backup, whose first part is in `first`, and checks it.
+    /// Receives a backup, whose first part is in `first`, and checks it. `replaced_index` is the newest index of the
+    /// machine that the restore replaces, or 0. Each further part of the stream may raise it.
     ///
     /// # Errors
     ///
     /// Returns the refusal of a bad backup, or the error with which the stream failed.
     pub async fn receive<E: From<Refusal>>(
         host: &HostState,
-        (first, mut replaced_index): (Bytes, u64),
+        first: Bytes,
+        mut replaced_index: u64,
         mut stream: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
     ) -> Result<Self, E> {
         let name = format!("{:032x}", rand::random::<u128>());
         let folder = host.settings.data_dir.join(RESTORES_FOLDER).join(name);
-        let (modules, source, former_name) = Default::default();
-        let restored = Self { folder, modules, source, former_name, was_held: false };
+        // From here on, dropping `restored` removes the folder.
+        let restored = Self {
+            folder,
+            modules: Vec::new(),
+            source: Source::default(),
+            former_name: String::new(),
+            was_held: false,
+        };
         tokio::fs::create_dir_all(&restored.folder).await.map_err(not_stored)?;
         let path = restored.folder.join("backup.tar");
         let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
         let mut part = first;
-        let left = host.left_by_copies();
+        let reserve_bytes = host.left_by_copies();
         loop {
             let folder = restored.folder.clone();
             let bytes = part.len() as u64;
-            let checked = spawn_blocking(move || check_space(&folder, bytes, left)).await;
+            let checked = spawn_blocking(move || check_space(&folder, bytes, reserve_bytes)).await;
             checked.map_err(not_stored)?.map_err(not_stored)?;
             file.write_all(&part).await.map_err(not_stored)?;
-            match stream.try_next().await? {
-                Some(next) => (part, replaced_index) = (next.data, replaced_index.max(next.replaced_index)),
-                None => break,
-            }
+            let Some(next) = stream.try_next().await? else { break };
+            part = next.data;
+            replaced_index = replaced_index.max(next.replaced_index);
         }
         file.flush().await.map_err(not_stored)?;
         if replaced_index > REPLACED_INDEX_MAX {
             return Err(Refusal::bad_call(format!("`replaced_index` is at most {REPLACED_INDEX_MAX}")).into());
         }
         let founder = host.id();
-        let unpacked = spawn_blocking(move || unpack(restored, &path, left, (founder, replaced_index))).await;
+        let unpacked = spawn_blocking(move || unpack(restored, &path, reserve_bytes, founder, replaced_index)).await;
         unpacked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?.map_err(E::from)
     }
 
@@ -241,22 +252,25 @@ fn not_stored(error: impl std::error::Error + Send + Sync + 'static) -> Refusal 
     Refusal::new(Cause::ReadExhausted, "the backup cannot be stored").caused_by(error)
 }
 
-/// Checks a backup, and makes it the beginning of a machine.
+/// Checks and unpacks the archive at `backup`, removes the archive, and turns its state into that of a new machine
+/// whose first voter is `founder`. Leaves `reserve_bytes` of the disk free.
 fn unpack(
     mut restored: Restored,
     backup: &Path,
-    left: u64,
-    (founder, replaced_index): (u64, u64),
+    reserve_bytes: u64,
+    founder: u64,
+    replaced_index: u64,
 ) -> Result<Restored, Refusal> {
     let bad = || Refusal::bad_call("the backup is refused");
     let file = fs::File::open(backup).map_err(|e| bad().caused_by(e))?;
-    let info = read_backup(file, Some((&restored.folder, left))).map_err(|e| bad().caused_by(e))?;
+    let info = read_backup(file, Some((&restored.folder, reserve_bytes))).map_err(|e| bad().caused_by(e))?;
     fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
+    // Indexes under one name must not go back, so the new log begins beyond that of the machine that it replaces.
     let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
     restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
     restored.was_held = info.held;
-    (restored.source, restored.former_name) =
-        (Source { origin: info.origin, index: after.max(info.index), ..Source::default() }, info.machine);
+    restored.source = Source { origin: info.origin, index: after.max(info.index), ..Source::default() };
+    restored.former_name = info.machine;
     Ok(restored)
 }
 

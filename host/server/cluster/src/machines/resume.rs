@@ -1,9 +1,10 @@
-//! Resumes a machine that cannot continue by itself: its hosts have crashed at one of its entries or reads, or no host has the
-//! engine that its log needs. Checks an operator's order against the standing of all replicas, and records it in the directory.
+//! Resumes a machine that cannot continue by itself: its hosts have crashed at one of its entries or reads, or no host
+//! has the engine that its log needs. Checks an operator's order against the standing of all replicas, and records it
+//! in the directory.
 //!
-//! A replica that was halted like this stays halted until the directory has a new order, also across restarts, and the directory
-//! takes an order only if it has got no other since the check. So no replica can apply an entry between the check and the order
-//! that skips it. Each replica follows an order by starting again (`orders`).
+//! A replica that was halted like this stays halted until the directory has a new order, also across restarts, and the
+//! directory takes an order only if it has got no other since the check. So no replica can apply an entry between the
+//! check and the order that skips it. Each replica follows an order by starting again (`orders`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,18 +45,20 @@ pub enum Way {
 type Standings = BTreeMap<NodeId, Option<ReplicaStanding>>;
 
 impl Machines {
-    /// The standing of this host's replica of a group. `None` if it does not run, unless crashes are the reason.
+    /// The *standing* of this host's replica of a group: whether and why it has halted, and how far it has applied.
+    /// `None` if the replica does not run, unless the reason is that opening it has crashed the host repeatedly.
     pub fn standing(&self, group: u64) -> Option<ReplicaStanding> {
         let Shared { host, crashes, .. } = &self.shared;
-        let known = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
+        let base = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
         let Some(replica) = self.replica(group) else {
             let resumed = host.directory.current().machines.get(&group)?.resumed();
             crashes.repeated(group, resumed).filter(|crash| crash.work == Work::Open)?;
-            return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..known });
+            return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..base });
         };
         let group = &replica.group;
         let resumed = group.resumption.count;
         let applied_index = group.applied_ahead();
+        // A crash counts only if it would happen again: it was not at an entry, or at the next one to apply.
         let crash = crashes.repeated(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
         let halt = match group.status.now() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => Halt::None,
@@ -74,11 +77,11 @@ impl Machines {
             applied_index,
             last_index: group.positions.last.get(),
             resumed,
-            ..known
+            ..base
         })
     }
 
-    /// Asks all hosts that have a replica of a machine, or are about to give theirs up.
+    /// Asks for the standings of all hosts that have a replica of a machine, or are about to give theirs up.
     async fn standings(&self, record: &MachineRecord) -> Standings {
         let host = &self.shared.host;
         let group = record.group;
@@ -93,16 +96,16 @@ impl Machines {
             let request = ConditionRequest { group, ..ConditionRequest::default() };
             Call::to(host, id).condition(request).await.ok()?.standing
         };
-        let mut asked = Vec::new();
+        let mut calls = Vec::new();
         for id in &ids {
-            asked.push(ask(*id));
+            calls.push(ask(*id));
         }
-        ids.iter().copied().zip(join_all(asked).await).collect()
+        ids.iter().copied().zip(join_all(calls).await).collect()
     }
 }
 
-/// Checks that a machine may continue in this way, and orders it. Returns the order when all replicas that answer follow it, or at
-/// the deadline.
+/// Checks that a machine may continue in this way, and orders it. Returns the order when all replicas that answer
+/// follow it, or at the deadline.
 ///
 /// # Errors
 ///
@@ -110,7 +113,8 @@ impl Machines {
 pub async fn resume(
     machines: &Arc<Machines>,
     name: &str,
-    (way, actor): (Way, Option<Actor>),
+    mode: Way,
+    actor: Option<Actor>,
     deadline: Instant,
 ) -> Result<ResumeMachine, Refusal> {
     let host = &machines.shared.host;
@@ -120,10 +124,10 @@ pub async fn resume(
     if !state.supports(ClusterFeature::Resumption) {
         return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
     }
-    let order = order(record, way, &machines.standings(record).await).map_err(refuse)?;
+    let order = order(record, mode, &machines.standings(record).await).map_err(refuse)?;
     machines.directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
     let has_followed =
-        |it: &ReplicaStanding| it.resumed > order.count || (way == Way::Again && it.halt() == Halt::None);
+        |it: &ReplicaStanding| it.resumed > order.count || (mode == Way::Again && it.halt() == Halt::None);
     while Instant::now() + SOON < deadline {
         tokio::time::sleep(INTERVAL).await;
         if machines.standings(record).await.values().flatten().all(has_followed) {
@@ -133,33 +137,35 @@ pub async fn resume(
     Ok(order)
 }
 
-/// The order for a machine, or why there must be none.
-fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<ResumeMachine, String> {
+/// Builds the order to resume a machine. The error says why the standings of its replicas do not allow that.
+fn order(record: &MachineRecord, mode: Way, standings: &Standings) -> Result<ResumeMachine, String> {
     let group = record.group;
     let count = record.resumed();
     let name = &record.name;
     let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
     let answered = || standings.values().flatten();
-    let runs = |it: &Option<ReplicaStanding>| it.as_ref().is_some_and(|it| it.halt() == Halt::None);
+    let runs =
+        |standing: &Option<ReplicaStanding>| standing.as_ref().is_some_and(|standing| standing.halt() == Halt::None);
     if standings.values().all(runs) {
         return Err(format!("the machine {name} runs on all of its hosts: there is nothing to resume"));
     }
-    match way {
-        Way::Again if answered().any(|it| matches!(it.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
-        Way::Again if answered().any(|it| it.halt() == Halt::Engine) => Err(format!(
+    match mode {
+        Way::Again if answered().any(|standing| matches!(standing.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
+        Way::Again if answered().any(|standing| standing.halt() == Halt::Engine) => Err(format!(
             "no crash has halted {name}, but it waits for another engine: see `telegraft status --machine {name}`"
         )),
         Way::Again => Err(format!("no crash has halted {name} on a host that answers: nothing was changed")),
         Way::Skip(skip) => {
-            if let Some((id, _)) =
-                standings.iter().find(|(_, it)| it.as_ref().is_some_and(|it| it.applied_index >= skip))
+            if let Some((id, _)) = standings
+                .iter()
+                .find(|(_, standing)| standing.as_ref().is_some_and(|standing| standing.applied_index >= skip))
             {
                 return Err(format!(
                     "host {id} has applied entry {skip}, so a client may have its result, and it cannot be recorded as failed. \
                      Run `telegraft machine resume {name}`, so that the halted hosts try it again"
                 ));
             }
-            if !answered().any(|it| it.halt() == Halt::Crashes && it.crashed_at == skip) {
+            if !answered().any(|standing| standing.halt() == Halt::Crashes && standing.crashed_at == skip) {
                 return Err(format!(
                     "no host has halted {name} because of crashes at entry {skip}: `telegraft status --machine {name}` \
                      says what it needs"
@@ -171,15 +177,19 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
         Way::NewEngine => {
             // A new replica without a log waits for the others, and cannot apply the old entries either.
             let mut with_log = standings.clone();
-            with_log.retain(|_, it| it.as_ref().is_none_or(|it| it.last_index > 0 || it.halt() != Halt::None));
+            with_log.retain(|_, standing| {
+                standing.as_ref().is_none_or(|standing| standing.last_index > 0 || standing.halt() != Halt::None)
+            });
             let all = all_halted(&with_log, record, &[Halt::Engine, Halt::Data])?;
-            if let Some((id, _)) = all.iter().find(|(_, it)| it.engine != engine_name()) {
+            if let Some((id, _)) = all.iter().find(|(_, standing)| standing.engine != engine_name()) {
                 return Err(format!("host {id} has another engine than this host: upgrade all hosts first"));
             }
-            let waiting = all.iter().filter(|(id, it)| it.halt() == Halt::Engine && record.voters.contains(id));
+            // The voter that has applied the most becomes the stand-in, and applies up to the end of the longest log.
+            let waiting =
+                all.iter().filter(|(id, standing)| standing.halt() == Halt::Engine && record.voters.contains(id));
             let (host, first) =
-                waiting.max_by_key(|(_, it)| it.applied_index).ok_or("no voter has the machine's data")?;
-            let through = all.iter().map(|(_, it)| it.last_index).max().unwrap_or(0);
+                waiting.max_by_key(|(_, standing)| standing.applied_index).ok_or("no voter has the machine's data")?;
+            let through = all.iter().map(|(_, standing)| standing.last_index).max().unwrap_or(0);
             let stand_in = StandIn { host: *host, engine: first.engine.clone(), after: first.applied_index, through };
             Ok(ResumeMachine { stand_in: Some(stand_in), ..order })
         }
@@ -199,7 +209,7 @@ fn all_halted<'s>(
             "host {id} has a replica and does not answer, so it may have applied more than the others: start it, or replace \
              it if it is lost"
         )),
-        Some(it) if it.resumed == count && reasons.contains(&it.halt()) => Ok((*id, it)),
+        Some(answer) if answer.resumed == count && reasons.contains(&answer.halt()) => Ok((*id, answer)),
         Some(_) => Err(format!(
             "the replica on host {id} may still continue by itself, or is halted for another reason: see `telegraft status \
              --machine {name}`"

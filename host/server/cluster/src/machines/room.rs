@@ -19,7 +19,7 @@ use super::{Machine, Machines};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause between two attempts at the same entry.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The pause ends early when the free space has grown by this part: an eighth.
+/// The pause ends early when the free space has grown by an eighth.
 const GROWTH_PART: u64 = 8;
 
 /// By group, the newest attempt to continue.
@@ -32,8 +32,8 @@ struct WaitingReplica {
     applied: Index,
 }
 
-/// A start of a replica that seemed to have room. It may fail nevertheless, for example because of a quota, or because SQLite's
-/// temporary files are on another disk.
+/// A start of a replica that seemed to have room. It may fail nevertheless, for example because of a quota, or because
+/// SQLite's temporary files are on another disk.
 #[derive(Clone, Copy)]
 struct Attempt {
     applied: Index,
@@ -44,7 +44,9 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// The attempt that follows `last`; `None` if it would only repeat that one too soon.
+    /// The attempt that follows `last`. If the replica is still at the same entry, and the free space has hardly grown,
+    /// the attempt would probably fail again: then it is `None` until the pause of `last` is over, and has a pause
+    /// twice as long.
     fn after(last: Option<&Attempt>, applied: Index, free_bytes: u64, now: Instant) -> Option<Attempt> {
         let mut attempt = Attempt { applied, free_bytes, at: now, pause: INTERVAL };
         if let Some(last) = last

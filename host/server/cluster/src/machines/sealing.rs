@@ -1,5 +1,6 @@
-//! Takes names away from machines: records the intent in the directory, has a fence applied in each machine that loses its
-//! name, and then has the directory change the names. Owns how long that may take, and undoes an intent whose command has died.
+//! Takes names away from machines: records the intent in the directory, has a fence applied in each machine that loses
+//! its name, and then has the directory change the names. Owns how long that may take, and undoes an intent whose
+//! command has died.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(25);
 /// Interval at which the age of intents is checked, while there are some.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a change without a fence can cost.
+/// The risk of a change without a fence, for messages.
 const COST: &str = "hosts that are cut off may still serve it by that name until they hear of the change, and writes that they \
                     acknowledge are lost if it is dropped or replaced";
 
@@ -44,14 +45,15 @@ pub struct Sealed {
 }
 
 impl Machines {
-    /// Seals the machines that would lose their names by a change. With `force`, continues without those that cannot be sealed.
+    /// Seals the machines that would lose their names by a change. With `force`, continues without those that cannot be
+    /// sealed.
     ///
     /// # Errors
     ///
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
     pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
         let host = &self.shared.host;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let knows_fences = |state: Arc<State>| state.supports(ClusterFeature::Sealing);
         if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
             return Ok(Sealed::default());
@@ -59,16 +61,17 @@ impl Machines {
         let intent = directory_command::Body::BeginSealing(BeginSealing { change: Some(change) });
         let fences: Fences = self.ask_directory(None, intent, deadline).await?;
         // The other half of the time is for the directory.
-        let end = Instant::now() + SEAL_TIME_MAX.min(deadline.saturating_duration_since(begun) / 2);
+        let seal_deadline = Instant::now() + SEAL_TIME_MAX.min(deadline.saturating_duration_since(started_at) / 2);
         let mut unsealed = Vec::new();
         if force {
-            let sealed = futures::future::join_all(fences.fences.iter().map(|fence| self.fence(*fence, end))).await;
+            let sealed =
+                futures::future::join_all(fences.fences.iter().map(|fence| self.fence(*fence, seal_deadline))).await;
             let missed = fences.fences.iter().zip(sealed).filter(|(_, is_sealed)| !is_sealed);
             unsealed.extend(missed.map(|(fence, _)| host.machine_name(fence.group)));
         } else {
             // One after the other, so that a machine keeps serving if the one that it is to replace does not answer.
             for fence in &fences.fences {
-                if !self.fence(*fence, end).await {
+                if !self.fence(*fence, seal_deadline).await {
                     let refusal = not_sealed(&host.machine_name(fence.group));
                     undo(&self.directory.writes, fences.fences.clone()).await;
                     return Err(refusal);
@@ -80,10 +83,11 @@ impl Machines {
         Ok(Sealed { fences: Some(fences), warning })
     }
 
-    /// Gets a fence applied. Returns whether that has happened until `end`.
+    /// Gets a fence applied in its machine. Returns whether that has happened before `end`.
     async fn fence(&self, Fence { group, epoch }: Fence, end: Instant) -> bool {
         let seal = Command { body: Some(Body::Seal(Seal { epoch })), ..Command::default() };
-        // This host may have no replica, and then does not know the leader. A fence may be applied more than once.
+        // This host may have no replica, and then does not know the leader. So all hosts are asked at once, which is
+        // harmless because a fence may be applied more than once.
         let host = &self.shared.host;
         let hosts: Vec<NodeId> = host.peers.all().keys().copied().chain([host.id()]).collect();
         let attempts = hosts.into_iter().map(|id| Box::pin(self.until_applied_by(id, group, &seal, end)));
@@ -102,7 +106,8 @@ impl Machines {
                 false
             };
             let state = host.directory.current();
-            // Another command has dropped it, so the directory will refuse this one.
+            // If another command has dropped the machine, there is nothing to seal. The directory will then refuse the
+            // change.
             if is_applied || (group <= state.last_group && !state.machines.contains_key(&group)) {
                 return;
             }
@@ -127,15 +132,16 @@ pub async fn undo(directory: &Writes, fences: Vec<Fence>) {
     }
 }
 
-/// Undoes the intents that stay for too long. Runs on every host, as long as that does.
+/// Undoes the intents that have lasted longer than [`INTENT_TIME_MAX`], because the host that began them has probably
+/// died. Runs on every host, as long as the host runs.
 pub async fn undo_abandoned(host: Arc<HostState>, directory: Writes) {
     let mut states = host.directory.subscribe();
     let mut known = Arc::<State>::default();
     // By group: the epoch of the fence, and when this host has first seen the intent.
     let mut intents = BTreeMap::<u64, (u64, Instant)>::new();
     loop {
-        let now = states.borrow_and_update().clone();
-        for change in known.machines.diff(&now.machines) {
+        let newest = states.borrow_and_update().clone();
+        for change in known.machines.diff(&newest.machines) {
             match change {
                 DiffItem::Add(group, record) | DiffItem::Update { new: (group, record), .. } if record.sealing => {
                     let epoch = record.epoch.saturating_add(1);
@@ -147,7 +153,7 @@ pub async fn undo_abandoned(host: Arc<HostState>, directory: Writes) {
                 }
             }
         }
-        known = now;
+        known = newest;
         let abandoned = intents.iter().filter(|(_, (_, seen))| seen.elapsed() > INTENT_TIME_MAX);
         let abandoned: Vec<Fence> = abandoned.map(|(&group, &(epoch, _))| Fence { group, epoch }).collect();
         if !abandoned.is_empty() {

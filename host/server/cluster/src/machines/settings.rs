@@ -28,22 +28,26 @@ pub fn of_machine(machine: &Named) -> Result<SettingList, Refusal> {
 }
 
 /// Changes a machine's own settings. Returns all that its module sees afterwards.
-pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeSettings) -> Result<SettingList, Refusal> {
-    let ChangeSettings { machine: name, set, unset } = asked;
-    let machine = &machine.in_turn(&by.who).await?;
+pub async fn change(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ChangeSettings,
+) -> Result<SettingList, Refusal> {
+    let ChangeSettings { machine: name, set, unset } = request;
+    let machine = &machine.in_turn(&requester.who).await?;
     // A revision's empty change only raises the fence, so the audit log does not get it.
-    if by.who.fence().is_some() && set.is_empty() && unset.is_empty() {
-        submit(machine, internal::ChangeSettings::default(), by.deadline()).await?;
+    if requester.who.fence().is_some() && set.is_empty() && unset.is_empty() {
+        submit(machine, internal::ChangeSettings::default(), requester.deadline()).await?;
         return of_machine(machine);
     }
     check_change(&set, &unset)?;
     machine.check_not_halted()?;
-    by.check_rules_level().await?;
+    requester.check_rules_level().await?;
     let names = set.iter().map(|setting| setting.name.clone()).chain(unset.iter().map(|name| format!("unset {name}")));
     let detail = names.collect::<Vec<_>>().join(", ");
     let set = set.into_iter().map(|Setting { name, value, .. }| internal::Setting { name, value }).collect();
-    let changed = submit(machine, internal::ChangeSettings { set, unset }, by.deadline());
-    let index = by.audited("setting.change", &name, &detail, changed).await?;
+    let changed = submit(machine, internal::ChangeSettings { set, unset }, requester.deadline());
+    let index = requester.audited("setting.change", &name, &detail, changed).await?;
     let list = of_machine(machine).map_err(Refusal::in_doubt)?;
     Ok(SettingList { index: list.index.min(index), ..list })
 }
@@ -60,21 +64,24 @@ pub(super) async fn submit(
 }
 
 /// The settings that a prefix and the shorter ones give machines.
-pub async fn of_prefix(machines: &Machines, by: &Requester<'_>, pattern: &str) -> Result<SettingList, Refusal> {
-    permit_prefix(by, Permission::Inspect, pattern)?;
-    Ok(SettingList { settings: given(&*machines.current_directory(by.deadline()).await?, pattern), index: 0 })
+pub async fn of_prefix(machines: &Machines, requester: &Requester<'_>, pattern: &str) -> Result<SettingList, Refusal> {
+    permit_prefix(requester, Permission::Inspect, pattern)?;
+    Ok(SettingList { settings: given(&*machines.current_directory(requester.deadline()).await?, pattern), index: 0 })
 }
 
 /// Changes the settings of a prefix. Its machines take them afterwards.
-pub async fn change_prefix(by: &Requester<'_>, asked: ChangePrefixSettings) -> Result<ChangedPrefixSettings, Refusal> {
-    let ChangePrefixSettings { machines: pattern, set, unset } = asked;
-    let prefix = permit_prefix(by, Permission::Machines, &pattern)?;
+pub async fn change_prefix(
+    requester: &Requester<'_>,
+    request: ChangePrefixSettings,
+) -> Result<ChangedPrefixSettings, Refusal> {
+    let ChangePrefixSettings { machines: pattern, set, unset } = request;
+    let prefix = permit_prefix(requester, Permission::Machines, &pattern)?;
     check_change(&set, &unset)?;
     let put = set.into_iter().map(|Setting { name, value, .. }| Rule { name, value, ..Rule::default() }).collect();
     let change =
         ChangeRules { kind: RuleKind::Setting.into(), machines: pattern.clone(), put, remove: unset, replaces: None };
-    let version = by.change_rules(change).await?;
-    let directory = by.host.directory.current();
+    let version = requester.change_rules(change).await?;
+    let directory = requester.host.directory.current();
     if directory.index < version {
         return Err(
             Refusal::new(Cause::NotCaughtUp, "the change is made, but this host has not applied it yet").in_doubt()
@@ -85,32 +92,43 @@ pub async fn change_prefix(by: &Requester<'_>, asked: ChangePrefixSettings) -> R
 }
 
 /// Waits until a machine has taken a change of a prefix.
-pub async fn until_taken(machines: &Machines, by: &Requester<'_>, asked: AwaitSettings) -> Result<(), Refusal> {
-    let deadline = by.deadline();
-    if !by.host.directory.until(deadline, |state| state.index >= asked.version).await {
+pub async fn until_taken(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: AwaitSettings,
+) -> Result<(), Refusal> {
+    let deadline = requester.deadline();
+    if !requester.host.directory.until(deadline, |state| state.index >= request.version).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know that change: ask another host"));
     }
-    let machine = machines.named_for_calls(&asked.machine).await?;
+    let machine = machines.named_for_calls(&request.machine).await?;
     machine.check_not_halted()?;
     // A replica that is behind may have the new values from before the previous change.
     machine.until_current(deadline).await?;
-    until_inherited(by.host, &machine.group, &machine.reader, deadline).await
+    until_inherited(requester.host, &machine.group, &machine.reader, deadline).await
 }
 
 /// Refuses a caller that lacks a permission for all machines of a pattern. Returns its prefix.
-pub fn permit_prefix<'p>(by: &Requester<'_>, permission: Permission, pattern: &'p str) -> Result<&'p str, Refusal> {
-    // A grant covers this text only if its own prefix begins this one.
-    by.permit(permission, pattern)?;
+pub fn permit_prefix<'p>(
+    requester: &Requester<'_>,
+    permission: Permission,
+    pattern: &'p str,
+) -> Result<&'p str, Refusal> {
+    // The pattern is checked like a name. A grant covers it only if the grant's own prefix is the beginning of the
+    // pattern's.
+    requester.permit(permission, pattern)?;
     check_machines(pattern).map_err(Refusal::bad_call)?;
     Selector(pattern).prefix().ok_or_else(|| Refusal::bad_call("`machines` must end with *"))
 }
 
+/// The settings that the machines of a pattern get from prefixes, each with the prefix that it comes from.
 fn given(directory: &State, pattern: &str) -> Vec<Setting> {
     let setting =
         |rule: &Rule| Setting { name: rule.name.clone(), value: rule.value.clone(), source: rule.machines.clone() };
     directory.settings(pattern).into_iter().map(setting).collect()
 }
 
+/// Refuses a change that is empty or too large, has an invalid name or value, or names a setting twice.
 fn check_change(set: &[Setting], unset: &[String]) -> Result<(), Refusal> {
     let set = || set.iter().map(|setting| (&*setting.name, &*setting.value));
     let unset = || unset.iter().map(|name| (&**name, ""));

@@ -1,5 +1,6 @@
-//! Gives a new machine the module of its template. Only its leader proposes these entries, from the directory's records, so a
-//! creation that is interrupted is completed. Calls wait for that. `inheritance` has given it its settings and limits before.
+//! Gives a new machine the module of its template. Only its leader proposes these entries, from the directory's
+//! records, so a creation that is interrupted is completed. Calls wait for that. `inheritance` has given it its
+//! settings and limits before.
 
 use std::time::Instant;
 
@@ -16,14 +17,15 @@ use telegraft_server_replica::{
 
 use crate::modules::readiness::Readiness;
 
-/// The module that a machine has yet to get, and the epoch of its name.
+/// The module that a new machine has yet to get from its template, and the epoch of the machine's name. `None` if the
+/// machine takes no such module, or has an active one.
 fn owed<'d>(directory: &'d State, group: u64, machine: &MachineReader) -> Option<(&'d ClusterModule, u64)> {
     let record = directory.machines.get(&group).filter(|record| record.takes_module && machine.active().is_none())?;
     Some((directory.template_module(&record.name)?, record.epoch))
 }
 
-/// Activates the module that a machine is owed, if this host leads it. If the machine refuses the module, only a change of its
-/// template or its settings can help, so that is no failure here.
+/// Activates the module that a machine is owed, if this host leads it. If the machine refuses the module, only a change
+/// of its template or its settings can help, so that is no failure here.
 pub(super) async fn activate_owed(
     host: &HostState,
     group: &GroupState,
@@ -64,8 +66,8 @@ pub(super) async fn activate_owed(
     }
 }
 
-/// Waits until this host's replica of a new machine has the module of its template. `has_inherited` says whether it has the
-/// template's limits.
+/// Waits until this host's replica of a new machine has the module of its template. `has_inherited` says whether it has
+/// the template's limits.
 ///
 /// # Errors
 ///
@@ -81,10 +83,11 @@ pub async fn until_set_up(
     let mut templates = host.directory.watch_settings();
     loop {
         let directory = host.directory.current();
-        // A halted replica learns nothing more, but passes writes to the leader.
-        let Some((module, _)) = owed(&directory, group.id, machine).filter(|_| group.status.halted().is_none()) else {
+        let Some((module, _)) = owed(&directory, group.id, machine) else { return Ok(()) };
+        // A halted replica would never apply the activation, but it can still pass writes to the leader.
+        if group.status.halted().is_some() {
             return Ok(());
-        };
+        }
         let name = host.machine_name(group.id);
         if let Some(why) = refusal_of(module, machine, has_inherited())? {
             let message = format!(
@@ -107,12 +110,13 @@ pub async fn until_set_up(
     }
 }
 
-/// Why the machine has refused a module, if nothing has happened to it since.
+/// Why the machine has refused its template's module: the module exceeds the machine's size limit, or the newest line
+/// of the history is the refusal of its activation. `None` if neither is so.
 fn refusal_of(module: &ClusterModule, machine: &MachineReader, has_inherited: bool) -> Result<Option<String>, Refusal> {
     // A refused upload has no line in the history.
     if has_inherited && read_blocking(|| machine.has_limits())? {
         let size = module.size;
-        let max = read_blocking(|| machine.limits())?.1.module_bytes;
+        let max = read_blocking(|| machine.limits())?.limits.module_bytes;
         if size > max {
             return Ok(Some(format!("it has {size} bytes, but the machine's limit module_bytes is {max}")));
         }

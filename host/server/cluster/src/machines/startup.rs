@@ -1,7 +1,7 @@
 //! The phases of a host's start. `stop_check` advances them, and the health checks report them.
 
-/// How far a host's replicas have come since its start, and what they wait for. It never goes back, so a machine that breaks later
-/// does not take its hosts out of service.
+/// How far a host's replicas have come since its start, and what they wait for. It never goes back, so a machine that
+/// breaks later does not take its hosts out of service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Startup {
     /// Calls of some machines would wait or fail on this host.

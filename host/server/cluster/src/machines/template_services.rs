@@ -22,12 +22,12 @@ pub struct TemplateServices {
 impl TemplateServices {
     /// The services of a module that the directory has.
     pub async fn of(&self, digest: Digest, compiler: &Compiler, files: &ModuleFiles) -> Result<Arc<Service>, Refusal> {
-        let known = || self.kept.lock().get(&digest).cloned();
-        if let Some(service) = known() {
+        let cached = || self.kept.lock().get(&digest).cloned();
+        if let Some(service) = cached() {
             return Ok(service);
         }
-        let _turn = self.turn.lock().await;
-        if let Some(service) = known() {
+        let _describing = self.turn.lock().await;
+        if let Some(service) = cached() {
             return Ok(service);
         }
         let compiler = compiler.clone();
@@ -40,11 +40,11 @@ impl TemplateServices {
             describe(&prepared, InstanceLimits::DEFAULT).map_err(Refusal::unread)?.map_err(unusable)
         });
         let (_, service) = described.await.map_err(|e| Refusal::panicked("the description of a module", e))??;
-        let mut kept = self.kept.lock();
-        if kept.len() >= KEPT_MAX {
-            kept.clear();
+        let mut cache = self.kept.lock();
+        if cache.len() >= KEPT_MAX {
+            cache.clear();
         }
-        kept.insert(digest, service.clone());
+        cache.insert(digest, service.clone());
         Ok(service)
     }
 }

@@ -1,5 +1,5 @@
-//! Publishes the directory's states to the rest of the host, or withholds them while they are older than those that the host
-//! has acted on before.
+//! Publishes the directory's states to the rest of the host, or withholds them while they are older than those that the
+//! host has acted on before.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use telegraft_directory::State;
 use telegraft_raft::Index;
 use telegraft_server_member::host::state::HostState;
 
-/// The directory's newest state while the rest of the host must not see it.
+/// Passes the directory's states on to the rest of the host. While it withholds them, it has the newest one, and the
+/// condition that ends the withholding.
 #[derive(Default)]
 pub struct Withheld(Mutex<Option<(Until, Arc<State>)>>);
 
@@ -55,9 +56,10 @@ impl Withheld {
     }
 }
 
+/// Makes a state the one that the rest of the host sees, unless it is older than this host's admission.
 fn publish(host: &HostState, state: Arc<State>) {
-    // A host that has just joined replays the directory's log from its beginning. The early entries have outdated information
-    // about the other hosts.
+    // A host that has just joined replays the directory's log from its beginning. The early entries have outdated
+    // information about the other hosts.
     if state.index >= host.member.as_of {
         host.directory.replace(state);
     }

@@ -1,9 +1,9 @@
-//! Decides whether a host that has lost its data, or whose log is damaged, is replaced without an operator. Owns the proof that it
-//! is the member, the wait for `heal.after`, and the checks beyond those of `telegraft cluster replace`.
+//! Decides whether a host that has lost its data, or whose log is damaged, is replaced without an operator. Owns the
+//! proof that it is the member, the wait for `heal.after`, and the checks beyond those of `telegraft cluster replace`.
 //!
-//! The host repeats its *claim* to all members (`joining`, `successor`), and any of them may remove it. The proof is the member's
-//! certificate or the id of its data folder. Both can be copied, so the host must also have the member's address, and the member
-//! must stay down for the whole wait.
+//! The host repeats its *claim* to all members (`joining`, `successor`), and any of them may remove it. The proof is
+//! the member's certificate or the id of its data folder. Both can be copied, so the host must also have the member's
+//! address, and the member must stay down for the whole wait.
 
 use std::{
     collections::BTreeMap,
@@ -31,8 +31,9 @@ use crate::{
     machines::{Machines, for_peers::log_ends},
 };
 
-/// How long a claim lasts if it is not repeated, and how long if its host was told to start again.
+/// How long a claim lasts if it is not repeated.
 const CLAIM_LASTS: Duration = Duration::from_secs(30);
+/// How long a claim lasts after its host was told to stop and start again.
 const RESTART_MAX: Duration = Duration::from_secs(300);
 /// Time limit for the member's groups to confirm their members, and for the removal.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,22 +54,29 @@ struct Heard {
     stage: Stage,
 }
 
+/// How far a claim has come.
 #[derive(Clone, PartialEq, Eq)]
 enum Stage {
-    /// This and the next have the reason why the last check has failed.
+    /// It waits for `heal.after`. Has the reason why the last check has failed, if there was one.
     Waits(Option<String>),
+    /// A check is under way. Has the reason why the previous check has failed, if there was one.
     Checking(Option<String>),
-    /// The host has passed the check while it ran. Only one without it proves that its groups have their majority.
+    /// The check has passed while the member still ran, so the member is told to stop. It is then checked again: only a
+    /// check without the member proves that its groups keep their majorities.
     Passed,
 }
 
 /// Answers the claim of a member whose log is damaged.
 pub(super) fn of_member(machines: &Arc<Machines>, caller: &HostRecord, claim: HostClaim) -> Result<JoinReply, Refusal> {
     let state = machines.shared().host.directory.current();
-    let verdict = match proven_by_folder(&state, caller) {
-        _ if state.cluster_id.is_empty() => Err("another member is still starting".to_owned()),
-        Ok(id) => hear(machines, id, &caller.folder_id, claim),
-        Err(verdict) => Ok(verdict),
+    let proof = proven_by_folder(&state, caller);
+    let verdict = if state.cluster_id.is_empty() {
+        Err("another member is still starting".to_owned())
+    } else {
+        match proof {
+            Ok(id) => hear(machines, id, &caller.folder_id, claim),
+            Err(verdict) => Ok(verdict),
+        }
     };
     let verdict = verdict.map_err(|why| Refusal::new(Cause::NotChanged, why))?;
     Ok(JoinReply { verdict: verdict.into(), ..JoinReply::default() })
@@ -87,17 +95,19 @@ pub(super) fn of_newcomer(machines: &Arc<Machines>, caller: &HostRecord) -> Resu
     })
 }
 
-/// The member that a host with an empty data folder has been, if its certificate proves that, and it could join in its place.
+/// The member that a host with an empty data folder has been, if its certificate proves that, and it could join in its
+/// place.
 fn proven_by_certificate(state: &State, new: &HostRecord) -> Option<NodeId> {
     let old = state.host(state.holder_of_certificate(&new.certificate_name)?)?;
-    // A member without a name may have the same certificate.
+    // A member whose certificate name is not recorded may have the same certificate, which would then prove nothing.
     let is_its_own = state.present().all(|host| !host.certificate_name.is_empty() || host.state() == Standing::Invited);
     let can_join = state.hosts.values().all(|host| host.folder_id != new.folder_id)
         && state.host(new.id).is_none_or(|named| named.id == old.id);
     (is_its_own && can_join && is_replaceable(state, old, new)).then_some(old.id)
 }
 
-/// The member whose file `identity` a host has, if it may be replaced. Otherwise the final answer.
+/// The id of the member whose file `identity` the caller has, if that member may be replaced and is not removed yet.
+/// Otherwise the error is the final answer for the caller.
 fn proven_by_folder(state: &State, caller: &HostRecord) -> Result<NodeId, Verdict> {
     let is_proven = |old: &&Arc<HostRecord>| {
         !old.folder_id.is_empty()
@@ -115,75 +125,103 @@ fn proven_by_folder(state: &State, caller: &HostRecord) -> Result<NodeId, Verdic
     Err(if was_claimed { Verdict::Removed } else { Verdict::NeedsOperator })
 }
 
-/// A host that an operator has drained would return as an active one.
+/// Whether the cluster may replace the member `old` by `caller` without an operator.
+///
+/// The cluster must know healing, and the caller must understand the cluster's feature level and have the member's
+/// address. A member that an operator has drained is left to the operator, because its successor would be an active
+/// host.
 fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool {
-    (ClusterFeature::Healing.level()..=caller.level).contains(&state.level)
+    state.supports(ClusterFeature::Healing)
+        && caller.level >= state.level
         && old.peer_address == caller.peer_address
         && old.state() != Standing::Draining
 }
 
-/// Takes the claim of a host that has proven to be member `id`, and acts on it in due time. The error says what it waits for.
+/// Records the claim of a host that has proven to be member `id`, and starts the check once the claim has lasted for
+/// `heal.after`.
+///
+/// Returns [`Verdict::Stop`] if a member that still runs has passed the check. In all other cases the host must repeat
+/// its claim, and the error says what it waits for.
 fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim) -> Result<Verdict, String> {
     let host = &machines.shared().host;
     let now = Instant::now();
-    let after = host.settings.heal.after;
+    let heal_after = host.settings.heal.after;
     let is_paused = host.directory.current().is_healing_paused;
+    // The caller says that it does not run as the member, but some process does.
     let is_up_elsewhere = !claim.runs && !host.is_down(id);
-    let mut all = CLAIMS.lock();
-    let lasts = |heard: &Heard| if heard.stage == Stage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_LASTS };
-    all.retain(|other, heard| now - heard.last < lasts(heard) && (*other != id || heard.folder_id == folder_id));
-    let first = || Heard { folder_id: folder_id.to_owned(), since: now, last: now, stage: Stage::Waits(None) };
-    let heard = all.entry(id).or_insert_with(first);
-    heard.last = now;
+    let mut claims = CLAIMS.lock();
+    let ttl = |pending: &Heard| if pending.stage == Stage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_LASTS };
+    // A claim for the same member from another data folder begins its wait anew.
+    claims
+        .retain(|other, pending| now - pending.last < ttl(pending) && (*other != id || pending.folder_id == folder_id));
+    let new_claim = || Heard { folder_id: folder_id.to_owned(), since: now, last: now, stage: Stage::Waits(None) };
+    let pending = claims.entry(id).or_insert_with(new_claim);
+    pending.last = now;
     if is_up_elsewhere {
-        heard.since = now;
+        pending.since = now;
         return Err(format!("host {id} is still connected"));
     }
-    let failure = match &heard.stage {
+    if is_paused {
+        return Err(PAUSED.to_owned());
+    }
+    let last_failure = match &pending.stage {
         Stage::Waits(failure) | Stage::Checking(failure) => failure.clone(),
         Stage::Passed => None,
     };
-    match &heard.stage {
-        _ if is_paused => return Err(PAUSED.to_owned()),
+    match &pending.stage {
         Stage::Passed if claim.runs => return Ok(Verdict::Stop),
-        Stage::Waits(_) if now - heard.since < after => {
-            let waits = || format!("the cluster replaces it after {} (`heal.after`)", format_duration(after));
-            return Err(failure.unwrap_or_else(waits));
+        Stage::Waits(_) if now - pending.since < heal_after => {
+            let waits = || format!("the cluster replaces it after {} (`heal.after`)", format_duration(heal_after));
+            return Err(last_failure.unwrap_or_else(waits));
         }
         Stage::Checking(_) => {}
         Stage::Waits(_) | Stage::Passed => {
-            heard.stage = Stage::Checking(failure.clone());
-            let machines = machines.clone();
-            let deadline = now + CHECK_TIMEOUT;
-            spawn_task("claim", machines.shared().faults.clone(), async move {
-                let done = match check(&machines, id, claim.runs, deadline).await {
-                    Ok(_) if claim.runs => Ok(Stage::Passed),
-                    Ok(state) => remove(&machines, id, &claim, &state, deadline).await.map(|()| Stage::Waits(None)),
-                    Err(refusal) => Err(refusal),
-                };
-                let failed = |why: Refusal| Stage::Waits(Some(format!("it cannot be replaced yet: {}", why.message)));
-                if let Some(heard) = CLAIMS.lock().get_mut(&id) {
-                    (heard.since, heard.stage) = (Instant::now(), done.unwrap_or_else(failed));
-                }
-            });
+            pending.stage = Stage::Checking(last_failure.clone());
+            let faults = machines.shared().faults.clone();
+            spawn_task("claim", faults, decide_claim(machines.clone(), id, claim, now + CHECK_TIMEOUT));
         }
     }
-    Err(failure.unwrap_or_else(|| "the cluster is checking whether it can replace it".to_owned()))
+    Err(last_failure.unwrap_or_else(|| "the cluster is checking whether it can replace it".to_owned()))
 }
 
-/// Checks that the cluster can do without a member now. Returns the state in which it can. Machines in which it has never had a
-/// vote lose nothing with it, so they are not asked.
+/// Checks whether the cluster can do without member `id`, and removes the member if it has stopped. Records the result
+/// in the claim, where the member's next call finds it.
+async fn decide_claim(machines: Arc<Machines>, id: NodeId, claim: HostClaim, deadline: Instant) {
+    let next_stage = match check(&machines, id, claim.runs, deadline).await {
+        Ok(_) if claim.runs => Ok(Stage::Passed),
+        Ok(state) => remove(&machines, id, &claim, &state, deadline).await.map(|()| Stage::Waits(None)),
+        Err(refusal) => Err(refusal),
+    };
+    let failed = |why: Refusal| Stage::Waits(Some(format!("it cannot be replaced yet: {}", why.message)));
+    if let Some(pending) = CLAIMS.lock().get_mut(&id) {
+        pending.since = Instant::now();
+        pending.stage = next_stage.unwrap_or_else(failed);
+    }
+}
+
+/// Checks that the cluster can do without member `id` now, and returns the state of the directory in which it can.
+/// `runs` says whether the member still runs. Machines in which it has never had a vote lose nothing with it, so they
+/// are not asked.
 async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -> Result<Arc<State>, Refusal> {
     let host = &machines.shared().host;
     let refuse = |why: String| Refusal::new(Cause::NotChanged, why);
     // A damaged host may be connected, and still not vote.
     let is_damaged = |other| CLAIMS.lock().get(&other).is_some_and(|heard| heard.last.elapsed() < CLAIM_LASTS);
-    let is_up =
-        |other| !host.is_down(other) && if other == id { !runs } else { !is_damaged(other) && !host.is_stalled(other) };
+    let is_up = |other| {
+        if host.is_down(other) {
+            false
+        } else if other == id {
+            // A member that has said that it runs is expected to be connected. The check assumes that it has stopped.
+            !runs
+        } else {
+            !is_damaged(other) && !host.is_stalled(other)
+        }
+    };
     let has_majorities = |state: &State, groups: &[GroupMembers]| {
         state.check_replace(id, groups, is_up).map_err(|why| refuse(why.to_string()))
     };
-    // If there is no majority, only this host's own knowledge can explain the refusal.
+    // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not say
+    // why.
     has_majorities(&host.directory.current(), &machines.members())?;
     let groups = machines.members_of(&|record| may_vote(record, id), deadline).await?;
     let state = host.directory.current();
@@ -225,23 +263,26 @@ async fn remove(
     machines.directory().writes.submit(command(Body::SetHostState(set)), deadline).await.map(drop)
 }
 
-/// A group whose other replicas with an intact log are no majority. A host that runs has helped to confirm the members.
+/// Finds a group that relies on the member `id`: its other voters with an intact log are no majority. This is needed
+/// while the member runs, because the member may itself have been part of the majority that has confirmed the group's
+/// members.
 async fn relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
     let host = &machines.shared().host;
     let mut intact = BTreeMap::<u64, usize>::new();
-    let own = || groups.iter().filter(|group| group.has_vote(id));
+    let voting_groups = || groups.iter().filter(|group| group.has_vote(id));
     for other in host.peer_ids().into_iter().chain([host.id()]).filter(|other| *other != id) {
-        let asked: Vec<u64> = own().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
+        let shared_groups: Vec<u64> =
+            voting_groups().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
         let reply = if other == host.id() {
-            log_ends(machines, &asked)
+            log_ends(machines, &shared_groups)
         } else {
-            Call::to(host, other).log_ends(LogEndsRequest { groups: asked.clone() }).await.unwrap_or_default()
+            Call::to(host, other).log_ends(LogEndsRequest { groups: shared_groups.clone() }).await.unwrap_or_default()
         };
-        for (group, last) in asked.into_iter().zip(reply.last_indexes) {
+        for (group, last) in shared_groups.into_iter().zip(reply.last_indexes) {
             *intact.entry(group).or_default() += usize::from(last > 0);
         }
     }
-    own()
+    voting_groups()
         .find(|one| intact.get(&one.group).is_none_or(|count| *count <= one.members.voters.len() / 2))
         .map(|one| one.group)
 }

@@ -1,8 +1,9 @@
-//! Stops a host whose data folder is *displaced*: the configured path no longer leads to the folder that the host has locked,
-//! because a disk was mounted or unmounted, or a folder or a link was replaced. Owns what the host then tells its operator.
+//! Stops a host whose data folder is *displaced*: the configured path no longer leads to the folder that the host has
+//! locked, because a disk was mounted or unmounted, or a folder or a link was replaced. Owns what the host then tells
+//! its operator.
 //!
-//! The host's files are safe meanwhile, because it reaches them through [anchors](telegraft_ports::anchor). It stops nevertheless.
-//! Otherwise it would store writes where no operator and no later start would look for them.
+//! The host's files are safe meanwhile, because it reaches them through [anchors](telegraft_ports::anchor). It stops
+//! nevertheless. Otherwise it would store writes where no operator and no later start would look for them.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -101,6 +102,7 @@ fn prepare_stop(host: &HostState, folder: &AnchoredFolder) -> String {
     )
 }
 
+/// Finds out whose data is at the path `data_dir` now.
 fn occupant(host: &HostState, data_dir: &Path) -> Occupant {
     let Ok(Some(Identity { folder_id, member: Some(member), last_address, .. })) = Identity::read(data_dir) else {
         return Occupant::Nothing;
@@ -123,8 +125,8 @@ fn occupant(host: &HostState, data_dir: &Path) -> Occupant {
     }
 }
 
-/// Marks a copy as a duplicate. A supervisor starts the host again within seconds, and only this process knows that the copy is
-/// not the original.
+/// Marks a copy as a duplicate. A supervisor starts the host again within seconds, and only this process knows that the
+/// copy is not the original.
 fn keep_copy_out(host: &HostState, data_dir: &Path) {
     match FolderLock::of(data_dir) {
         Ok(lock) => {

@@ -1,8 +1,9 @@
-//! Keeps a copy of a data folder from taking the place of its original. Owns the file `duplicate`, with which a process that was
-//! once found to be one stays out.
+//! Keeps a copy of a data folder from taking the place of its original. Owns the file `duplicate`, with which a process
+//! that was once found to be one stays out.
 //!
-//! A copy looks like a host that has moved, except that the original still runs. So before a host starts, it asks at the addresses
-//! where that would be. If it cannot reach the original, other hosts may still hear both (`messages::roster`).
+//! A copy looks like a host that has moved, except that the original still runs. So before a host starts, it asks at
+//! the addresses where that would be. If it cannot reach the original, other hosts may still hear both
+//! (`messages::roster`).
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -34,7 +35,8 @@ pub const FILE: &str = "duplicate";
 /// Interval at which a duplicate calls its original, which reports it to operators.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The address of the original, if this process is a duplicate and must not start. Otherwise records the host's address.
+/// The address of the original, if this process is a duplicate and must not start. Otherwise records the host's
+/// address.
 pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Result<Option<String>> {
     let settings = &host.settings;
     let own = &host.address.peer;
@@ -44,7 +46,8 @@ pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     }
-    // A copy may also have the original's settings, and so its address.
+    // The original may run at the folder's last address. It may also run at this host's own address, if the copy has
+    // the original's settings. An address on which this process itself listens needs no call.
     let former = identity.last_address.iter().filter(|last| *last != own);
     for address in former.chain([own]).filter(|at| identity.has_log && **at != settings.peer_listen.to_string()) {
         if runs_at(host, address).await {

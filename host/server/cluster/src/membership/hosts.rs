@@ -27,8 +27,9 @@ use crate::{healing, machines::Machines};
 /// Maximum number of hosts in a cluster. Each of them has connections to all others.
 const HOSTS_MAX: usize = 64;
 
-/// Time limit for the directory to record this host's addresses, and pause before the next attempt.
+/// Time limit for the directory to record this host's addresses.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause before the next attempt at that.
 const KNOWN_PAUSE: Duration = Duration::from_secs(1);
 /// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
 const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
@@ -87,8 +88,8 @@ impl Hosts {
         Self { actor, ..self.clone() }
     }
 
-    /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
-    /// connection has proven: what the request says about it does not count.
+    /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the
+    /// caller's connection has proven: what the request says about it does not count.
     pub async fn join(
         &self,
         request: JoinRequest,
@@ -163,7 +164,8 @@ impl Hosts {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
                     self.machines.directory().writes.submit(command(creation.clone()), deadline).await.map(drop)
                 }
-                // Only this command raises the feature level, also after the last older host was removed.
+                // The record is announced if it differs, or if the cluster's feature level could be higher. Only that
+                // command raises the level, and it must also rise after the last older host was removed.
                 (_, Some(known))
                     if HostRecord { state: known.state, ..own.clone() } != **known
                         || (state.lowest_level() > state.level && state.host(own.id).is_some()) =>
@@ -213,8 +215,10 @@ impl Hosts {
         self.machines.ask_directory(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
     }
 
-    /// Changes a host's part in the cluster. While something is left, the request must be repeated with `continues` set: a host is
-    /// not removed while it has votes.
+    /// Changes a host's part in the cluster, and returns what is left to do.
+    ///
+    /// A change takes time, so the caller repeats the request with `continues` set until nothing is left. A repeated
+    /// request begins nothing. It only reports progress, and finishes a removal once the host has no votes.
     pub async fn change(
         &self,
         id: NodeId,
@@ -224,32 +228,36 @@ impl Hosts {
     ) -> Result<Left, Refusal> {
         let (to, checked) = match change {
             Change::Resume if continues => {
-                let left = self.progress(Some(id), deadline, |groups| self.left_to_resume(id, groups)).await?;
+                let remaining = self.progress(Some(id), deadline, |groups| self.left_to_resume(id, groups)).await?;
                 let state = self.host.directory.current();
                 let is_active = state.active().any(|host| host.id == id);
-                return if is_active { Ok(left) } else { Err(not_changed(state.changed_by_another(id))) };
+                return if is_active { Ok(remaining) } else { Err(not_changed(state.changed_by_another(id))) };
             }
             Change::Resume => (Standing::Active, None),
             Change::Replace => return self.replace(id, continues, deadline).await,
             Change::Drain | Change::Remove => {
-                let (left, checked) = self.drain(id, continues, deadline).await?;
+                // Both begin by draining the host. A removal is finished by the first request that finds no votes left.
+                let (remaining, checked) = self.drain(id, continues, deadline).await?;
                 let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
-                if is_draining && (left.votes > 0 || change == Change::Drain) {
-                    return Ok(left);
+                if is_draining && (remaining.votes > 0 || change == Change::Drain) {
+                    return Ok(remaining);
                 }
-                // The directory refuses to drain a host that is no member, and says why.
+                // If the host is not draining here, it is no member. The directory then refuses the change, and says
+                // why.
                 (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
             }
         };
         self.set(id, to, false, checked.as_deref(), deadline).await.map(|()| Left::default())
     }
 
-    /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its place.
+    /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its
+    /// place.
     async fn replace(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<Left, Refusal> {
         if continues {
             return self.progress(None, deadline, |groups| self.left_to_replace(id, groups)).await;
         }
-        // If there is no majority, only this host's own knowledge can explain the refusal.
+        // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not
+        // say why.
         self.check_lost(id, &self.machines.members())?;
         let groups = self.confirm(None, deadline).await?;
         let checked = self.host.directory.current();
@@ -259,28 +267,34 @@ impl Hosts {
         Ok(self.left_to_replace(id, &groups))
     }
 
-    /// What is `left` of a change that has begun. Only the groups' current members can show that nothing is. With a `voter`, only
-    /// the groups in which that host should vote are asked.
+    /// What is left of a change that has begun, as `remaining_in` computes it from the members of the groups.
+    ///
+    /// This host's own knowledge is enough to say that something is left. Only members that the groups have confirmed
+    /// can show that nothing is. With a `voter`, only the groups in which that host should vote are asked.
     async fn progress(
         &self,
         voter: Option<NodeId>,
         deadline: Instant,
-        left: impl Fn(&[GroupMembers]) -> Left,
+        remaining_in: impl Fn(&[GroupMembers]) -> Left,
     ) -> Result<Left, Refusal> {
-        match self.lately(left(&self.machines.members())) {
-            Some(left) => Ok(left),
-            None => Ok(left(&self.confirm(voter, deadline).await?)),
+        if let Some(remaining) = self.lately(remaining_in(&self.machines.members())) {
+            return Ok(remaining);
         }
+        Ok(remaining_in(&self.confirm(voter, deadline).await?))
     }
 
-    /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
+    /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which
+    /// it was draining.
     async fn drain(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<(Left, Arc<State>), Refusal> {
         let is_active = |state: &State| state.active().any(|host| host.id == id);
         let state = self.host.directory.current();
         if !continues {
-            // If there is no majority, only this host's own knowledge can explain the refusal.
+            // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would
+            // not say why.
             state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
-        } else if let Some(left) = self.lately(self.left(id, &self.machines.members())).filter(|_| !is_active(&state)) {
+        } else if let Some(left) = self.lately(self.left(id, &self.machines.members()))
+            && !is_active(&state)
+        {
             return Ok((left, state));
         }
         let mut groups = self.confirm(None, deadline).await?;
@@ -303,22 +317,24 @@ impl Hosts {
         self.machines.members_now(voter, deadline).await.inspect(|_| *self.confirmed.lock() = Some(Instant::now()))
     }
 
-    /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
-    /// would keep them awake.
-    fn lately(&self, known: Left) -> Option<Left> {
+    /// Returns this host's own `estimate` of what is left, if it can be reported without asking the groups: something
+    /// is left, and all groups were asked a moment ago. Asking them again and again would keep them awake.
+    fn lately(&self, estimate: Left) -> Option<Left> {
         let is_recent = self.confirmed.lock().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
-        Some(known).filter(|left| is_recent && !left.is_nothing())
+        if is_recent && !estimate.is_nothing() { Some(estimate) } else { None }
     }
 
+    /// What is left of draining the host `id`: the groups in which it still votes, and those of their wanted voters
+    /// that are missing.
     fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
         let state = self.host.directory.current();
-        let mut left = Left::default();
+        let mut remaining = Left::default();
         for group in groups.iter().filter(|group| group.has_vote(id)) {
-            left.votes += 1;
-            left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
+            remaining.votes += 1;
+            remaining.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
         }
-        left.down.retain(|other| self.host.is_missed(*other));
-        left
+        remaining.down.retain(|other| self.host.is_missed(*other));
+        remaining
     }
 
     /// Counts only the groups that still wait for this host's vote.
@@ -331,8 +347,11 @@ impl Hosts {
         self.with_short(Left::default(), &state, groups.iter().filter(waits))
     }
 
+    /// What is left of replacing the host `id`: its votes, the groups that lack a member, and the arrival of its
+    /// successor.
     fn left_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
-        // In one state, the new host is either awaited, or wanted by groups.
+        // Both questions use the same state. In it, the new host is either still awaited or already wanted by groups,
+        // so the replacement cannot look complete in between.
         let state = self.host.directory.current();
         let awaits_host =
             state.vacancies().any(|vacant| vacant == id) || !self.host.outsiders.applicants(&state).is_empty();
@@ -340,17 +359,22 @@ impl Hosts {
     }
 
     /// Adds the groups that lack a member.
-    fn with_short<'a>(&self, mut left: Left, state: &State, groups: impl Iterator<Item = &'a GroupMembers>) -> Left {
+    fn with_short<'a>(
+        &self,
+        mut remaining: Left,
+        state: &State,
+        groups: impl Iterator<Item = &'a GroupMembers>,
+    ) -> Left {
         let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
         for record in groups.filter_map(short) {
-            left.short += 1;
-            left.down.extend(record.voters.iter().filter(|id| self.host.is_missed(**id)));
+            remaining.short += 1;
+            remaining.down.extend(record.voters.iter().filter(|id| self.host.is_missed(**id)));
         }
-        left
+        remaining
     }
 
-    /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
-    /// yet that they should have. If there are any, no others are moved before the request is repeated.
+    /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the
+    /// members yet that they should have. If there are any, no others are moved before the request is repeated.
     pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
         let groups = self.machines.members_now(None, deadline).await?;
         let state = self.host.directory.current();
@@ -394,8 +418,9 @@ impl Hosts {
         tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
     }
 
-    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
-    /// operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new host is to follow.
+    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails
+    /// if another operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new
+    /// host is to follow.
     async fn set(
         &self,
         id: NodeId,
@@ -423,6 +448,8 @@ impl Hosts {
         Ok(())
     }
 
+    /// Refuses to replace the host `id` unless the directory's rules allow that, given these members and the hosts that
+    /// are up.
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
         let is_up = |other| if other == id { !self.host.is_down(id) } else { !self.host.is_missed(other) };
         self.host.directory.current().check_replace(id, groups, is_up).map_err(not_changed)

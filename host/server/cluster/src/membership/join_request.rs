@@ -18,8 +18,8 @@ use tonic::{Code, Status, transport::Channel};
 pub struct NotAdmitted {
     /// The reason, as text.
     pub why: String,
-    /// Whether the other host may be a member of a cluster: it answered as one, or did not answer. `None` if it cannot be
-    /// reached.
+    /// Whether the other host may be a member of a cluster: it answered as one, or did not answer. `None` if it cannot
+    /// be reached.
     pub is_member: Option<bool>,
 }
 
@@ -51,6 +51,8 @@ impl Candidate {
     }
 }
 
+/// Explains the status with which a request to join has failed, and judges whether the other host may be a member of a
+/// cluster.
 fn refused(status: &Status) -> NotAdmitted {
     if let Some(error) = status.source().and_then(HandshakeError::within) {
         return NotAdmitted { why: error.to_string(), is_member: Some(true) };

@@ -33,7 +33,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Interval at which a host that does not serve yet checks the path of its data folder.
 const FOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The error with which a host ends if its program must start again, because its data folder has changed or is about to.
+/// The error with which a host ends if its program must start again, because its data folder has changed or is about
+/// to.
 #[derive(Debug)]
 pub struct Restart;
 
@@ -86,26 +87,36 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
     }
 }
 
-/// Waits until this host is a member of a cluster and its membership is on disk, and returns the membership. Returns
-/// `None` if the host is told to stop first. `known` is the content of the data folder,
-/// and `lock` its lock.
+/// The parts of a starting host that [`become_member`] works with.
+pub struct JoinContext<'a> {
+    /// The host's settings.
+    pub settings: &'a Settings,
+    /// Publishes why the host waits.
+    pub newcomer: &'a Newcomer,
+    /// The requests that reach the newcomer, such as `telegraft cluster init`.
+    pub requests: &'a mut Requests,
+    /// The port for other hosts, whose TLS settings the calls to them use.
+    pub peer_port: &'a Arc<Port>,
+    /// The lock of the data folder, which may not exist yet.
+    pub lock: &'a mut FolderLock,
+    /// Ends the wait.
+    pub stop: Stop,
+}
+
+/// Waits until this host is a member of a cluster and its membership is on disk, and returns its identity. Returns
+/// `None` if the host is told to stop first. `known` is the identity that the data folder has so far, if any.
 ///
 /// # Errors
 ///
-/// Fails if an address in the settings cannot be used, if the data folder cannot be written, or if it is missing on a host that
-/// may have been a member.
-pub async fn become_member(
-    settings: &Settings,
-    (newcomer, requests): (&Newcomer, &mut Requests),
-    peer_port: &Arc<Port>,
-    (known, lock): (Option<Identity>, &mut FolderLock),
-    mut stop: Stop,
-) -> anyhow::Result<Option<Identity>> {
+/// Fails if an address in the settings cannot be used, if the data folder cannot be written, or if it is missing on a
+/// host that may have been a member.
+pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) -> anyhow::Result<Option<Identity>> {
+    let JoinContext { settings, newcomer, requests, peer_port, lock, mut stop } = context;
     let address = own_address(settings, settings.host_id)?;
     let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
-    let mut folder = known.unwrap_or_else(Identity::new);
+    let mut unadmitted = known.unwrap_or_else(Identity::new);
     let mut others: Vec<&String> = settings.join.iter().chain(listed).collect();
-    others.extend(folder.join.iter().filter(|other| !others.contains(other)).collect::<Vec<_>>());
+    others.extend(unadmitted.join.iter().filter(|other| !others.contains(other)).collect::<Vec<_>>());
     let candidates = others.into_iter().map(|other| Candidate::new(other, peer_port));
     let mut candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
     if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
@@ -116,17 +127,19 @@ pub async fn become_member(
             settings.data_dir.display()
         );
     }
-    let host = Some(record(settings, &address, folder.folder_id));
+    let host = Some(record(settings, &address, unadmitted.folder_id));
     let request = JoinRequest { host, timing: timing(settings), ..JoinRequest::default() };
-    let knows_callers = peer_port.tls().is_some_and(|tls| tls.settings.plaintext == Plaintext::Refuse);
+    let authenticates_callers = peer_port.tls().is_some_and(|tls| tls.settings.plaintext == Plaintext::Refuse);
     if candidates.is_empty() {
         tracing::warn!("{ALONE}");
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
         lock.create()?;
-        keep(settings, &folder)?;
+        keep(settings, &unadmitted)?;
         newcomer.waits_because("this host is not a member yet: it is asking the others".to_owned());
     }
+    // Ends with the membership, and with the channel for the answer if `telegraft cluster init` has created the
+    // cluster.
     let (member, answer) = loop {
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
@@ -136,12 +149,16 @@ pub async fn become_member(
             () = until_used(lock) => return Err(Restart.into()),
             Some(why) = requests.expected.recv() => {
                 ensure!(lock.has_folder(), "the data folder {} does not exist: {why}", settings.data_dir.display());
-                // The configuration of a cluster's first host names no others.
-                if let Some(caller) = newcomer.caller().filter(|_| knows_callers && candidates.is_empty()) {
+                // The configuration of a cluster's first host names no others. So it asks the member that has called
+                // it, if TLS has proven that caller to be a host.
+                if let Some(caller) = newcomer.caller()
+                    && authenticates_callers
+                    && candidates.is_empty()
+                {
                     candidates.push(Candidate::new(&caller, peer_port)?);
-                    folder.join.push(caller);
+                    unadmitted.join.push(caller);
                     check_unused(lock)?;
-                    keep(settings, &folder)?;
+                    keep(settings, &unadmitted)?;
                 }
                 continue;
             }
@@ -153,7 +170,7 @@ pub async fn become_member(
             Some(why) => drop(answer.send(Err(why))),
         }
     };
-    let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..folder };
+    let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..unadmitted };
     lock.create()?;
     check_unused(lock)?;
     keep(settings, &identity)?;
@@ -173,6 +190,7 @@ fn check_unused(lock: &FolderLock) -> Result<(), Restart> {
     }
 }
 
+/// Waits until [`check_unused`] fails.
 async fn until_used(lock: &FolderLock) {
     while check_unused(lock).is_ok() {
         tokio::time::sleep(PAUSE).await;
@@ -234,8 +252,11 @@ fn first_membership(settings: &Settings, name: String) -> Membership {
     }
 }
 
-/// Asks all candidates whether one may already be a member of a cluster. If so, returns why no cluster should be
-/// created. A host that is to `join` others creates one only if that list names the first hosts, itself among them, and all answer.
+/// Why this host must not create a cluster; `None` if it may. It must not if one of the `candidates` may already be a
+/// member of one.
+///
+/// A host whose setting `join` is not empty creates a cluster only if that list also has the host itself, and so names
+/// the first hosts of a new cluster, and if all of them answer.
 async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
     if !join.is_empty() && !request.host.as_ref().is_some_and(|own| join.contains(&own.peer_address)) {
         return Some(format!(
@@ -244,19 +265,19 @@ async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidat
             join.join(" or ")
         ));
     }
-    let asked = candidates.iter().map(async |candidate| match candidate.ask(request).await {
+    let answers = candidates.iter().map(async |candidate| match candidate.ask(request).await {
         Ok(reply) => Some(format!(
             "{} is a member of the cluster {}, which this host is now joining",
             candidate.address, reply.cluster
         )),
-        Err(closed) => closed.is_member.unwrap_or(!join.is_empty()).then(|| {
+        Err(failure) => failure.is_member.unwrap_or(!join.is_empty()).then(|| {
             format!(
                 "a cluster may already exist; a second one would not have its data. {}: {}",
-                candidate.address, closed.why
+                candidate.address, failure.why
             )
         }),
     });
-    futures::future::join_all(asked).await.into_iter().flatten().next()
+    futures::future::join_all(answers).await.into_iter().flatten().next()
 }
 
 /// Asks one host after another, in rounds, until one admits this host.
@@ -269,15 +290,15 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcom
         for candidate in candidates {
             match candidate.ask(request).await {
                 Ok(reply) => return reply,
-                Err(closed) => answers.push(format!("{}: {}", candidate.address, closed.why)),
+                Err(failure) => answers.push(format!("{}: {}", candidate.address, failure.why)),
             }
         }
-        let now = format!(
+        let message = format!(
             "this host is not a member yet; {}; if it replaces a lost host, see docs/operating/repair/lost-host.md",
             answers.join("; ")
         );
-        if newcomer.waits_because(now.clone()) {
-            tracing::warn!("{now}");
+        if newcomer.waits_because(message.clone()) {
+            tracing::warn!("{message}");
         }
         tokio::time::sleep(PAUSE).await;
     }

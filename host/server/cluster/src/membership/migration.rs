@@ -1,8 +1,8 @@
-//! Migrates a data folder of the release 21d23c1 when its host starts. Such a folder has `log/` in format 2 and `machine/`,
-//! but neither an identity nor a directory: the settings listed the members.
+//! Migrates a data folder of the release 21d23c1 when its host starts. Such a folder has `log/` in format 2 and
+//! `machine/`, but neither an identity nor a directory: the settings listed the members.
 //!
-//! No data is copied, removed or computed again. The log and the database become those of the machine `main`, with all entries
-//! and votes, so each host migrates by itself, and the group continues as after any restart.
+//! No data is copied, removed or computed again. The log and the database become those of the machine `main`, with all
+//! entries and votes, so each host migrates by itself, and the group continues as after any restart.
 //!
 //! 1. Log, database and active module are checked, without a change of their files.
 //! 2. The host's identity is written to `PENDING`. The release can still run on the folder.
@@ -14,7 +14,8 @@
 //! Each step is durable before the next one, and may be repeated.
 //!
 //! The hosts do not talk to each other meanwhile, and may have different versions when they migrate. So the ids and the
-//! directory's first state depend only on the cluster's name and its hosts' ids, and how they are derived must never change.
+//! directory's first state depend only on the cluster's name and its hosts' ids, and how they are derived must never
+//! change.
 
 use std::{
     error::Error,
@@ -65,8 +66,8 @@ const _: () = assert!(format_2::GROUP == MAIN_GROUP);
 ///
 /// # Errors
 ///
-/// Fails if the old data is damaged, is in use, or does not fit the settings. Then nothing was changed. Also fails if a file
-/// cannot be written.
+/// Fails if the old data is damaged, is in use, or does not fit the settings. Then nothing was changed. Also fails if a
+/// file cannot be written.
 pub fn migrate(settings: &Settings) -> anyhow::Result<()> {
     let data_dir = &*settings.data_dir;
     let has = |name| data_dir.join(name).exists();
@@ -106,6 +107,7 @@ fn create_empty(folder: &Path) -> anyhow::Result<()> {
     fs::create_dir(folder).with_context(|| format!("cannot create {}", folder.display()))
 }
 
+/// Does the work of [`check`], with `folder` as scratch space.
 fn check_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<NodeId>>> {
     let path = settings.data_dir.join(LOG_FOLDER);
     let file = settings.data_dir.join(LOG_FILE);
@@ -197,7 +199,7 @@ fn damaged(settings: &Settings, error: &(dyn Error + 'static), first_advice: &st
     Advised::new(causes.join(": "), advice).into()
 }
 
-/// The release's default for `host_id` was 1.
+/// This host's id in the old cluster. The release's default for `host_id` was 1.
 fn own_id(settings: &Settings) -> NodeId {
     settings.host_id.max(1)
 }
@@ -227,11 +229,13 @@ fn identity_of(settings: &Settings, voters: &[NodeId]) -> anyhow::Result<Identit
     Ok(Identity { folder_id: folder_id(cluster_id, host_id), member: Some(member), has_log: true, ..Identity::new() })
 }
 
+/// The id of a host's data folder. Each host can derive those of all others, so all write the same first directory.
 fn folder_id(cluster_id: Id, host_id: NodeId) -> Id {
     Id::derived(&format!("folder {cluster_id} {host_id}"))
 }
 
-/// The directory's first state. It has no addresses, because the hosts' settings may differ in them: each host reports its own.
+/// The directory's first state. It has no addresses, because the hosts' settings may differ in them: each host reports
+/// its own.
 fn first_directory(member: &Membership) -> Snapshot {
     let voters: Vec<NodeId> = member.hosts.iter().map(|host| host.id).collect();
     let host = |id: &NodeId| HostRecord {
@@ -283,6 +287,7 @@ fn convert(data_dir: &Path, member: &Membership) -> anyhow::Result<()> {
     move_files(data_dir).context("cannot rename its files")
 }
 
+/// Carries out the last two steps: renames the machine's folder, and then the file with the identity.
 fn move_files(data_dir: &Path) -> io::Result<()> {
     let sync = |folder: &Path| File::open(folder)?.sync_all();
     let old = data_dir.join(OLD_MACHINE_FOLDER);

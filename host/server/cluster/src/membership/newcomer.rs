@@ -1,5 +1,5 @@
-//! A host that is not a running member of a cluster yet. Owns why it waits, and whether it may create a cluster: not if one
-//! already has a member at its address.
+//! A host that is not a running member of a cluster yet. Owns why it waits, and whether it may create a cluster: not if
+//! one already has a member at its address.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -27,7 +27,8 @@ const STARTING: &str = "this host is a member of its cluster and is starting: tr
 /// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
 const EXPECTED_LASTS: Duration = Duration::from_secs(3);
 
-/// Time after the start within which a member would have done so. A host that knows no others creates no cluster before.
+/// Time after the start within which a member would have done so. A host that knows no others creates no cluster
+/// before.
 const EXPECTED_WITHIN: Duration = Duration::from_millis(750);
 
 /// A request to create a cluster.
@@ -60,8 +61,8 @@ pub struct Newcomer {
 }
 
 impl Newcomer {
-    /// Creates the state of a host that has just started. `member` is what its data folder says: a member must never answer as a
-    /// host without a cluster, or its callers try to create one.
+    /// Creates the state of a host that has just started. `member` is what its data folder says: a member must never
+    /// answer as a host without a cluster, or its callers try to create one.
     pub fn new(settings: &Settings, member: Option<&Membership>) -> (Arc<Self>, Requests) {
         let (create_requests, create) = mpsc::channel(1);
         let (tell_expected, expected) = mpsc::channel(1);
@@ -103,8 +104,10 @@ impl Newcomer {
 
     /// Records that the member with this peer address has opened a stream to this host.
     pub fn is_called_by(&self, address: &str) {
-        let before = self.expected_by.lock().replace((address.to_owned(), Instant::now()));
-        if let Some(why) = self.expected().filter(|_| before.is_none()) {
+        let is_first_call = self.expected_by.lock().replace((address.to_owned(), Instant::now())).is_none();
+        if let Some(why) = self.expected()
+            && is_first_call
+        {
             tracing::error!("{why}");
             // There is room for this one message.
             let _ = self.tell_expected.try_send(why);
@@ -131,7 +134,8 @@ impl Newcomer {
         self.expected().unwrap_or_else(|| self.why.borrow().clone())
     }
 
-    /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
+    /// The advice for a host that knows no cluster, although a member has just called it as another member. The host
+    /// has probably lost its data folder, which only its callers can reveal. `None` in all other cases.
     fn expected(&self) -> Option<String> {
         let address = self.caller()?;
         (*self.why.borrow() == ALONE).then(|| {

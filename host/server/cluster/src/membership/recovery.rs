@@ -1,10 +1,10 @@
 //! Makes a cluster of one host from its data, after a majority of the hosts was permanently lost.
 //!
-//! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits everything
-//! that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had are gone. The
-//! cluster gets a new id, so hosts with data of the old one are refused, and all machines are [held](crate::machines::hold).
-//! A log that had forked or lost entries is then the only
-//! one of its group, so its quarantine ends. That of a damaged log does not.
+//! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits
+//! everything that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had
+//! are gone. The cluster gets a new id, so hosts with data of the old one are refused, and all machines are
+//! [held](crate::machines::hold). A log that had forked or lost entries is then the only one of its group, so its
+//! quarantine ends. That of a damaged log does not.
 //!
 //! Also sets aside the data of a host whose log is damaged, so that it can join its cluster as a new host.
 
@@ -90,6 +90,7 @@ pub struct Found {
 }
 
 impl Found {
+    /// How the group's node would start on this host.
     fn beginning(&self) -> Beginning<'_> {
         let first_voters = &*self.record.first_voters;
         let restored_from = self.restored_from.clone();
@@ -133,8 +134,8 @@ impl Survivor {
         Ok(Self { host_id, cluster, lost_hosts, machines, directory, state, settings, identity, logs, writer })
     }
 
-    /// Makes this host the only member of its cluster. If this is interrupted, it must be repeated before the host can start.
-    /// If the data `is_copy`, the original cluster may continue, and is not called.
+    /// Makes this host the only member of its cluster. If this is interrupted, it must be repeated before the host can
+    /// start. If the data `is_copy`, the original cluster may continue, and is not called.
     ///
     /// # Errors
     ///
@@ -155,18 +156,20 @@ impl Survivor {
         };
         self.identity.write(&self.settings.data_dir)?;
         let mut writes = Vec::new();
-        for found in std::iter::once(&self.directory).chain(&self.machines).filter(|found| found.last.is_some()) {
-            let group = found.record.group;
-            let log = self.logs.group(found.record.group)?;
+        for surviving in
+            std::iter::once(&self.directory).chain(&self.machines).filter(|surviving| surviving.last.is_some())
+        {
+            let group = surviving.record.group;
+            let log = self.logs.group(surviving.record.group)?;
             let writer = &mut self.writer;
             let mut write = |write| Ok(writer.write(&[LogWrite { group, ..write }])?);
-            if let Err(error) = prepare_log(&log, found.beginning(), &mut write) {
-                tracing::warn!(machine = found.name, error = chain(&*error), "left as it is");
+            if let Err(error) = prepare_log(&log, surviving.beginning(), &mut write) {
+                tracing::warn!(machine = surviving.name, error = chain(&*error), "left as it is");
                 continue;
             }
-            // The host may have begun to give it up.
+            // The host may have begun to give up this replica, which must now stay.
             given_up::forget(&self.settings.data_dir, group);
-            let others = others_in(&log, found.has_damaged_log, &self.state, self.host_id)?;
+            let others = others_in(&log, surviving.has_damaged_log, &self.state, self.host_id)?;
             let mut write = LogWrite { group, ..leave_alone(&log, self.host_id, &others)? };
             if group == DIRECTORY_GROUP {
                 // The host starts no machine before its directory has applied this entry.
@@ -247,8 +250,8 @@ impl OldData {
         }
     }
 
-    /// Moves everything that belongs to the member into a folder within the data folder, and returns that. The host then starts
-    /// as a new one. May be repeated after an interruption.
+    /// Moves everything that belongs to the member into a folder within the data folder, and returns that. The host
+    /// then starts as a new one. May be repeated after an interruption.
     ///
     /// # Errors
     ///
@@ -257,7 +260,8 @@ impl OldData {
         let aside = self.data_dir.join(format!("{ASIDE}{}", self.host_id));
         let move_all = || {
             fs::create_dir_all(&aside)?;
-            // First, so that the host does not run on a part of its data after an interruption.
+            // The log is moved first. After an interruption the host then refuses to start, instead of running on a
+            // part of its data.
             if self.data_dir.join(LOG_FOLDER).exists() {
                 fs::rename(self.data_dir.join(LOG_FOLDER), aside.join(LOG_FOLDER))?;
             }
@@ -269,7 +273,7 @@ impl OldData {
                 }
             }
             duplicates::forget(&self.data_dir)?;
-            // Last, because a host with this file and without its log does not start.
+            // The identity is moved last. Until then the host has this file and no log, and so does not start.
             fs::rename(self.data_dir.join(identity::FILE), aside.join(identity::FILE))?;
             [&aside, &self.data_dir].into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())
         };
@@ -280,12 +284,12 @@ impl OldData {
 
 /// The directory's state on this host, and where its log ends.
 fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<State>, Found)> {
-    let seen = Arc::<Mutex<Arc<State>>>::default();
-    let told = seen.clone();
+    let newest_state = Arc::<Mutex<Arc<State>>>::default();
+    let published = newest_state.clone();
     let folder = settings.data_dir.join(DIRECTORY_FOLDER);
     let log = logs.group(DIRECTORY_GROUP)?;
     let opened = Directory::open(&folder, move |state| {
-        *told.lock() = Arc::new(state.clone());
+        *published.lock() = Arc::new(state.clone());
     });
     let directory = opened.context("cannot read the list of hosts and machines")?;
     if let Err(error) = damaged_log::confirm_record(&settings.data_dir, DIRECTORY_GROUP, &log) {
@@ -301,11 +305,11 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
         "this host has lost its list of hosts and machines: recover from another one, and keep this data folder"
     );
     directory.take_modules_from(&log)?;
-    let state = seen.lock().clone();
+    let state = newest_state.lock().clone();
     let record =
         state.machines.get(&DIRECTORY_GROUP).context("this host has no list of hosts and machines yet")?.clone();
-    let found = found(&settings.data_dir, &log, record, &directory)?;
-    Ok((state, found))
+    let surviving = found(&settings.data_dir, &log, record, &directory)?;
+    Ok((state, surviving))
 }
 
 /// What this host has of a machine.
@@ -317,7 +321,7 @@ fn look_at(
     record: &Arc<MachineRecord>,
 ) -> Found {
     let data_dir = &settings.data_dir;
-    let look = || {
+    let inspect = || {
         let log = logs.group(record.group)?;
         if log.last_index() == 0 {
             return Ok(None);
@@ -334,13 +338,15 @@ fn look_at(
         }
         anyhow::Ok(Some(found))
     };
-    let nothing = |trouble| Found { name: record.name.clone(), trouble, record: record.clone(), ..Found::default() };
-    match look() {
-        Ok(found) => found.unwrap_or_else(|| nothing(None)),
-        Err(error) => nothing(Some(chain(&*error))),
+    let without_data =
+        |trouble| Found { name: record.name.clone(), trouble, record: record.clone(), ..Found::default() };
+    match inspect() {
+        Ok(found) => found.unwrap_or_else(|| without_data(None)),
+        Err(error) => without_data(Some(chain(&*error))),
     }
 }
 
+/// Describes a group of which this host has a log and an open machine.
 fn found(
     data_dir: &Path,
     log: &RocksReader,
@@ -371,9 +377,11 @@ fn found(
 /// All hosts that may be members of a group, now or after the entries of its log, without `own`. A damaged log is not
 /// read: its entries are never applied.
 fn others_in(log: &RocksReader, is_damaged: bool, state: &State, own: NodeId) -> anyhow::Result<BTreeSet<NodeId>> {
-    let now = log.initial_state()?.1;
+    let members = log.initial_state()?.1;
     let mut ids: BTreeSet<NodeId> = state.hosts.keys().copied().collect();
-    ids.extend([now.voters, now.voters_outgoing, now.learners, now.learners_next].into_iter().flatten());
+    ids.extend(
+        [members.voters, members.voters_outgoing, members.learners, members.learners_next].into_iter().flatten(),
+    );
     let mut next = (log.conf_index() + 1).max(log.first_index());
     while !is_damaged && next <= log.last_index() {
         let entries = log.entries(next, log.last_index() + 1, READ_BYTES)?;
@@ -394,19 +402,19 @@ fn hold_all(write: &mut LogWrite) -> Index {
     index
 }
 
-/// The write after which `own` is the only member of a group. The change is in the log, too, because hosts that join later
-/// compute the members from there.
+/// The write after which `own` is the only member of a group. Besides setting the members, it appends entries with the
+/// same change, because hosts that join later compute the members from the log.
 fn leave_alone(log: &RocksReader, own: NodeId, others: &BTreeSet<NodeId>) -> anyhow::Result<LogWrite> {
     let before = log.initial_state()?.0;
     let last = log.last_index();
     let term = before.term + 1;
-    let one = |kind, node| ConfChangeSingle { kind, node };
-    let removed = others.iter().map(|id| one(ConfChangeKind::RemoveNode, *id));
-    let changes = std::iter::once(one(ConfChangeKind::AddNode, own)).chain(removed).collect();
-    // An earlier change may have entered a joint configuration, and this one may too. Each is left; where there is none to
-    // leave, this has no effect.
-    let leave = ConfChangeV2::default;
-    let changes = [leave(), ConfChangeV2 { changes, ..ConfChangeV2::default() }, leave()];
+    let single_change = |kind, node| ConfChangeSingle { kind, node };
+    let removed = others.iter().map(|id| single_change(ConfChangeKind::RemoveNode, *id));
+    let changes = std::iter::once(single_change(ConfChangeKind::AddNode, own)).chain(removed).collect();
+    // An earlier change may have entered a joint configuration, and this one may too. Each is left; where there is none
+    // to leave, this has no effect.
+    let leave_joint = ConfChangeV2::default;
+    let changes = [leave_joint(), ConfChangeV2 { changes, ..ConfChangeV2::default() }, leave_joint()];
     let entry = |(change, index): (ConfChangeV2, Index)| Entry {
         term,
         index,

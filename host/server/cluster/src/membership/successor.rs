@@ -1,12 +1,12 @@
-//! How a host whose log is damaged becomes its own successor: it asks the cluster to remove it (`claims`), and only then sets its
-//! data aside, and joins as a new host.
+//! How a host whose log is damaged becomes its own successor: it asks the cluster to remove it (`claims`), and only
+//! then sets its data aside, and joins as a new host.
 //!
-//! No file may be open for that. So the process that finds the damage notes it in the file `identity`, and ends with [`Restart`].
-//! The note counts for one start, because an operator may have removed the cause before the next. A host that can still serve does
-//! so until the cluster is ready to do without it.
+//! No file may be open for that. So the process that finds the damage notes it in the file `identity`, and ends with
+//! [`Restart`]. The note counts for one start, because an operator may have removed the cause before the next. A host
+//! that can still serve does so until the cluster is ready to do without it.
 //!
-//! A host takes the same way if it starts with the data of a member that the cluster has replaced by itself, as when a disk returns
-//! after the host has booted without it.
+//! A host takes the same way if it starts with the data of a member that the cluster has replaced by itself, as when a
+//! disk returns after the host has booted without it.
 
 use std::{
     fs,
@@ -67,8 +67,8 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
     if hosts.is_empty() || identity.recovery.is_some() {
         return error;
     }
-    let found = FoundDamage { reason: reason.to_owned(), start_error: Some(chain(&*error)), hosts };
-    match check_folder(host).and_then(|()| note(data_dir, Some(found))) {
+    let damage = FoundDamage { reason: reason.to_owned(), start_error: Some(chain(&*error)), hosts };
+    match check_folder(host).and_then(|()| note(data_dir, Some(damage))) {
         Ok(()) => Restart.into(),
         Err(why) => {
             tracing::warn!("this host is not replaced automatically: {}", chain(&*why));
@@ -77,17 +77,18 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
     }
 }
 
-/// Waits until the log of this running host is damaged or its member is removed, and the cluster lets it join as a new host. Then it
-/// must stop, and start again.
+/// Waits until this running host must be replaced, and the cluster agrees. That is so if its log is damaged, or its
+/// member was removed. When this returns, the damage is noted for the next start, and the caller must stop the host and
+/// start it again.
 pub async fn until_due(machines: &Arc<Machines>) {
     let host = &machines.shared().host;
-    let mut said = String::new();
+    let mut logged_obstacle = String::new();
     loop {
-        beat::wait(if said.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
+        beat::wait(if logged_obstacle.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
         let removal = host.removal();
         let reason = if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.damage_to_log().await };
         let Some(reason) = reason else { continue };
-        let found = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
+        let damage = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
         let attempt = async {
             let checked = host.clone();
             let data_dir = host.settings.data_dir.clone();
@@ -99,49 +100,53 @@ pub async fn until_due(machines: &Arc<Machines>) {
                 room > replica_bytes(bytes),
                 "its disk has no space for new copies of its machines beside the old ones"
             );
-            let verdict = ask(host, &found, true).await.map_err(anyhow::Error::msg)?;
+            let verdict = ask(host, &damage, true).await.map_err(anyhow::Error::msg)?;
             ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
-            spawn_blocking(move || note(&data_dir, Some(found))).await?
+            spawn_blocking(move || note(&data_dir, Some(damage))).await?
         };
         let Err(why) = attempt.await.map_err(|why| chain(&*why)) else { return };
-        if why != said {
+        if why != logged_obstacle {
             match removal {
                 Some(removal) => tracing::error!("{removal}. It does not join again by itself: {why}"),
                 None => tracing::warn!("this host has a damaged log: {why}"),
             }
-            said = why;
+            logged_obstacle = why;
         }
     }
 }
 
-/// Waits until the cluster has removed this host, and sets its data aside. Afterward the host must start again: as a new one, or
-/// as it was if it can run after all.
+/// Waits until the cluster has removed this host, and sets its data aside. Afterward the host must start again: as a
+/// new one, or as it was if it can run after all.
 ///
 /// # Errors
 ///
 /// Fails if the host cannot start and needs an operator, or if its data folder cannot be changed.
-pub async fn give_way(host: &HostState, found: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
+pub async fn give_way(host: &HostState, damage: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
     let data_dir = &host.settings.data_dir;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     note(data_dir, None)?;
     let has_log = || !subfolders::is_absent(data_dir, LOG_FOLDER);
     let had_log = has_log();
-    let what = found.start_error.as_ref().unwrap_or(&found.reason);
-    let say = |why: &str| {
-        let text = format!("this host waits to be replaced ({why}): {what}");
+    let problem = damage.start_error.as_ref().unwrap_or(&damage.reason);
+    let report = |why: &str| {
+        let text = format!("this host waits to be replaced ({why}): {problem}");
         if newcomer.waits_because(text.clone()) {
             tracing::error!("{text}");
         }
     };
-    say("it is asking the others");
+    report("it is asking the others");
     loop {
-        let answer = ask(host, &found, false).await;
+        let answer = ask(host, &damage, false).await;
         ensure!(Identity::read(data_dir)?.is_some_and(|now| now.folder_id == host.folder_id), "its data was moved");
         match answer {
             Ok(Verdict::Removed) => break,
+            // The missing log is back, as when its disk was mounted late.
             _ if !had_log && has_log() => return Ok(()),
-            Ok(_) if found.start_error.is_some() => bail!("{what}"),
-            Err(why) if found.start_error.is_some() || begun.elapsed() < ABSENCE_MAX => say(&why),
+            // The cluster will not remove this host by itself, and the host cannot run as it is.
+            Ok(_) if damage.start_error.is_some() => bail!("{problem}"),
+            // A host that cannot run has nothing better to do than to wait. One that could serve waits only for a
+            // while.
+            Err(why) if damage.start_error.is_some() || started_at.elapsed() < ABSENCE_MAX => report(&why),
             Ok(_) | Err(_) => return Ok(()),
         }
         tokio::time::sleep(PAUSE).await;
@@ -150,27 +155,28 @@ pub async fn give_way(host: &HostState, found: FoundDamage, newcomer: &Newcomer)
     tracing::warn!(
         "host {} was removed because {}, and joins as a new host. Check the disk, and remove {} when everything works",
         host.id(),
-        found.reason,
+        damage.reason,
         aside.display()
     );
-    Identity { join: found.hosts, ..Identity::new() }.write(data_dir)
+    Identity { join: damage.hosts, ..Identity::new() }.write(data_dir)
 }
 
 /// Makes the claim to all other hosts. Returns the verdict, or what the host waits for.
-async fn ask(host: &HostState, found: &FoundDamage, runs: bool) -> Result<Verdict, String> {
+async fn ask(host: &HostState, damage: &FoundDamage, runs: bool) -> Result<Verdict, String> {
     let request = JoinRequest {
         host: Some(record(&host.settings, &host.address, host.folder_id)),
-        // Hosts that know no claims refuse the request for this.
+        // With an empty timing, hosts of a release without claims refuse the request, instead of taking it for one to
+        // join.
         timing: String::new(),
         cluster_id: host.member.cluster_id.to_string(),
-        claim: Some(HostClaim { reason: found.reason.clone(), runs }),
+        claim: Some(HostClaim { reason: damage.reason.clone(), runs }),
     };
-    let mut asked = Vec::new();
-    for candidate in found.hosts.iter().filter_map(|address| Candidate::new(address, &host.ports.peer).ok()) {
+    let mut calls = Vec::new();
+    for candidate in damage.hosts.iter().filter_map(|address| Candidate::new(address, &host.ports.peer).ok()) {
         let request = &request;
-        asked.push(async move { candidate.ask(request).await });
+        calls.push(async move { candidate.ask(request).await });
     }
-    let answers = futures::future::join_all(asked).await;
+    let answers = futures::future::join_all(calls).await;
     let verdict = answers.iter().flatten().map(|reply| reply.verdict()).max();
     let refusal = answers.into_iter().filter_map(Result::err).max_by_key(|refusal| refusal.is_member);
     match (verdict, refusal) {
@@ -200,10 +206,10 @@ fn others(host: &HostState, directory: Option<&State>) -> Vec<String> {
 /// The state in the directory's file, if that is intact.
 fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
     let folder = data_dir.join(DIRECTORY_FOLDER);
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     fs::metadata(Directory::file(&folder)).ok().filter(|file| file.len() > 0)?;
-    Directory::open(&folder, move |state| drop(tell.send(Arc::new(state.clone())))).ok()?;
-    told.try_recv().ok().filter(|state| !state.hosts.is_empty())
+    Directory::open(&folder, move |state| drop(sender.send(Arc::new(state.clone())))).ok()?;
+    receiver.try_recv().ok().filter(|state| !state.hosts.is_empty())
 }
 
 /// Refuses a data folder that an operator must look at.

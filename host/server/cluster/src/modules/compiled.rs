@@ -1,5 +1,6 @@
-//! Which modules stay compiled on this host: those that a machine [uses](telegraft_machine::MachineReader::modules_in_use), or is
-//! about to get. Any other is compiled again before the entry that needs it is proposed.
+//! Which modules stay compiled on this host: those that a machine
+//! [uses](telegraft_machine::MachineReader::modules_in_use), or is about to get. Any other is compiled again before the
+//! entry that needs it is proposed.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use telegraft_ports::{Digest, chain};
 use telegraft_wasm::Compiler;
 use tokio::{sync::oneshot, task::spawn_blocking};
 
-/// Held until a module is loaded or counts as being compiled, so that the machines of a rollout do not each take a thread for it.
+/// Held until a module is loaded or counts as being compiled, so that the machines of a rollout do not each take a
+/// thread for it.
 static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Held while a module is compiled on request: each compiler is a process with its memory.
 static COMPILING: Mutex<()> = Mutex::new(());
@@ -20,18 +22,19 @@ static COMPILING: Mutex<()> = Mutex::new(());
 pub struct InUse(BTreeSet<Digest>);
 
 impl InUse {
-    /// Looks at all machines of this host, and returns the modules whose code can go; none if nothing has changed. A module that
-    /// no machine knows yet is left alone: it is being tried or uploaded.
+    /// Looks at all machines of this host, and returns the modules whose code can go; none if nothing has changed. A
+    /// module that no machine knows yet is left alone: it is being tried or uploaded.
     pub fn unused(&mut self, machines: &[MachineReader], directory: &State) -> BTreeSet<Digest> {
         let of_templates = directory.templates.values().filter_map(|template| template.module.as_ref());
         let open = directory.rollouts.values().filter(|rollout| rollout.is_open());
-        let coming = of_templates.chain(open.filter_map(|rollout| rollout.module.as_ref()));
-        let mut now: BTreeSet<Digest> = coming.filter_map(|module| Digest::try_from(&*module.digest).ok()).collect();
-        now.extend(machines.iter().flat_map(MachineReader::modules_in_use));
-        if now == self.0 {
+        let upcoming = of_templates.chain(open.filter_map(|rollout| rollout.module.as_ref()));
+        let mut in_use: BTreeSet<Digest> =
+            upcoming.filter_map(|module| Digest::try_from(&*module.digest).ok()).collect();
+        in_use.extend(machines.iter().flat_map(MachineReader::modules_in_use));
+        if in_use == self.0 {
             return BTreeSet::new();
         }
-        let mut known = std::mem::replace(&mut self.0, now);
+        let mut known = std::mem::replace(&mut self.0, in_use);
         for machine in machines {
             known.extend(machine.module_digests().iter().copied().chain(machine.modules_pruned_from(0)));
         }
@@ -39,25 +42,27 @@ impl InUse {
     }
 }
 
-/// Returns when a module of a machine is compiled, or [being compiled](Compiler::is_compiling). The entry that needs it deals with
-/// a failure.
+/// Returns when a module of a machine is compiled, or [being compiled](Compiler::is_compiling). The entry that needs it
+/// deals with a failure.
 pub async fn begin(compiler: &Compiler, machine: &MachineReader, digest: Digest) {
     let has_begun = || compiler.is_compiling(&digest) || compiler.is_ready(&digest);
     if has_begun() || !machine.module_digests().contains(&digest) {
         return;
     }
-    let turn = TURN.lock().await;
+    let load_lock = TURN.lock().await;
     if has_begun() {
         return;
     }
     let compiler = compiler.clone();
     let machine = machine.clone();
-    let (beginning, begun) = oneshot::channel::<()>();
+    // Dropping the sender tells this function that the compilation has begun, or that the code was loaded from the
+    // cache.
+    let (notify_started, started) = oneshot::channel::<()>();
     spawn_blocking(move || {
         let mut compiling = None;
         // Not called if the code is in the cache.
         let load = || {
-            drop((turn, beginning));
+            drop((load_lock, notify_started));
             compiling = Some(COMPILING.lock());
             machine.module_bytes(&digest)
         };
@@ -66,5 +71,5 @@ pub async fn begin(compiler: &Compiler, machine: &MachineReader, digest: Digest)
         }
         drop(compiling);
     });
-    let _ = begun.await;
+    let _ = started.await;
 }

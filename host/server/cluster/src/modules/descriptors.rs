@@ -111,8 +111,8 @@ pub fn files_beside(module: &FileDescriptorSet) -> FileDescriptorSet {
     FileDescriptorSet { file }
 }
 
-/// Adds a module's files to those of other modules. Returns `false`, and adds none, if they contradict each other: a file
-/// has another content, or a definition is in another file.
+/// Adds a module's files to those of other modules. Returns `false`, and adds none, if they contradict each other: a
+/// file has another content, or a definition is in another file.
 pub fn add_files(files: &mut FileDescriptorSet, module: FileDescriptorSet) -> bool {
     let new: Vec<FileDescriptorProto> = module.file.into_iter().filter(|file| !files.file.contains(file)).collect();
     let contradicts = |new: &FileDescriptorProto| {

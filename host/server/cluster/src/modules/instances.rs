@@ -37,6 +37,7 @@ pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
     Ok(if Simulated::at_start().fresh_instances { compiler.without_restoring() } else { compiler })
 }
 
+/// Drops the compiler's idle instances at intervals, as long as the host runs.
 async fn drop_idle(compiler: Compiler) {
     loop {
         beat::wait(if HOST.pressure() == Pressure::None { INTERVAL } else { INTERVAL / 10 }).await;

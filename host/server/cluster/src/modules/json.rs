@@ -1,5 +1,5 @@
-//! Messages to and from the JSON form of protobuf. Requests come from clients, and replies and descriptors from modules,
-//! so none of them is trusted.
+//! Messages to and from the JSON form of protobuf. Requests come from clients, and replies and descriptors from
+//! modules, so none of them is trusted.
 
 use std::io::{self, Write};
 
@@ -9,8 +9,8 @@ use serde::Serialize as _;
 use serde_json::ser::Formatter;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
-/// Maximum number of objects inside each other in a reply. The decoder has the same limit, but begins to count again inside
-/// each `google.protobuf.Any`, so it does not protect the stack. `telegraft_json` limits the depth of requests.
+/// Maximum number of objects inside each other in a reply. The decoder has the same limit, but begins to count again
+/// inside each `google.protobuf.Any`, so it does not protect the stack. `telegraft_json` limits the depth of requests.
 const DEPTH_MAX: usize = 100;
 /// Maximum size of a reply as JSON, in bytes. JSON repeats the names of fields, which a module chooses.
 const REPLY_BYTES_MAX: usize = 64 << 20;

@@ -1,5 +1,5 @@
-//! Measures what a machine's next migration writes, with a dry run on this host. That is done only if some replica's disk may be
-//! too small for it, because the dry run takes as long as the migration.
+//! Measures what a machine's next migration writes, with a dry run on this host. That is done only if some replica's
+//! disk may be too small for it, because the dry run takes as long as the migration.
 
 use std::{
     sync::Arc,
@@ -60,8 +60,9 @@ struct Measurement {
 }
 
 impl Measurement {
-    /// Whether this is the result for a migration. Callers wait only briefly and then ask again, so each result is delivered at
-    /// least once. Otherwise a long dry run would be repeated forever if it fails, or if the data grows meanwhile.
+    /// Whether this is the result for a migration. Callers wait only briefly and then ask again, so each result is
+    /// delivered at least once. Otherwise a long dry run would be repeated forever if it fails, or if the data grows
+    /// meanwhile.
     fn answers(&self, migration: Migration) -> bool {
         let measured = self.migration;
         let is_same = measured.module == migration.module && measured.activated == migration.activated;
@@ -77,8 +78,8 @@ impl Measurer {
         Self { host, compiler, newest: Arc::default() }
     }
 
-    /// What activating a module writes; `None` if the dry run fails for another reason than disk space. The dry run continues if
-    /// this future is dropped, and the next call gets its result.
+    /// What activating a module writes; `None` if the dry run fails for another reason than disk space. The dry run
+    /// continues if this future is dropped, and the next call gets its result.
     pub(super) async fn measure(&self, group: u64, machine: &MachineReader, module: Digest) -> Option<Demand> {
         let mut newest = Arc::clone(&self.newest).lock_owned().await;
         let migration = Migration {
@@ -87,11 +88,11 @@ impl Measurer {
             data_bytes: machine.data_bytes(),
         };
         if !newest.as_ref().is_some_and(|measurement| measurement.answers(migration)) {
-            let turn = TURN.acquire().await.ok()?;
+            let permit = TURN.acquire().await.ok()?;
             let measurer = self.clone();
             let machine = machine.clone();
             let run = move || {
-                let _turn = turn;
+                let _permit = permit;
                 let measured = measurer.dry_run(group, &machine, module).inspect_err(|error| {
                     tracing::warn!(group, error = %chain(error), "the disk space that a migration needs is unknown");
                 });
@@ -106,6 +107,7 @@ impl Measurer {
         measurement.demand
     }
 
+    /// Runs the migration to `module` on a copy of the machine, and returns how much it has written. Blocks.
     fn dry_run(&self, group: u64, machine: &MachineReader, module: Digest) -> Result<Demand, TrialError> {
         let host = &self.host;
         let candidate = Candidate {
@@ -117,8 +119,9 @@ impl Measurer {
         };
         let folder = host.settings.data_dir.join(TRIALS_FOLDER);
         let trial = Trial { compiler: &self.compiler, live: machine, folder: &folder, stop: &|| false };
-        let left_bytes = host.settings.disk.free_min.saturating_add(CLEARANCE_BYTES + space::reserved_by_others(group));
-        let demand = trial.migration_size(&candidate, left_bytes)?;
+        let reserve_bytes =
+            host.settings.disk.free_min.saturating_add(CLEARANCE_BYTES + space::reserved_by_others(group));
+        let demand = trial.migration_size(&candidate, reserve_bytes)?;
         tracing::info!(group, ?demand, "a dry run has measured the disk space of a migration");
         Ok(demand)
     }

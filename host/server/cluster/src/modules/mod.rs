@@ -7,7 +7,7 @@
 //! | `trials`, `readiness` | dry runs and rehearsals; what all replicas are asked before an activation or a rollback |
 //! | `compiled`, `space` | which modules stay compiled; whether the disk has room for an activation |
 //! | `measurement` | the dry run that finds how much space a migration needs |
-//! | `tried` | the module that is kept between dry runs on many machines |
+//! | `dry_run_cache` | the module that is kept between dry runs on many machines |
 //! | `instances` | the compiler, and the end of idle instances |
 //! | `descriptors` | the definitions of the host's own services, and how they are served beside a module's |
 //! | `json`, `fields` | a module's messages to and from JSON; single fields of them |

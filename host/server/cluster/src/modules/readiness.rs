@@ -2,8 +2,8 @@
 //! blocks the machine until the compiler is done. So the host that is asked to activate first waits for the others,
 //! which compile in the background as soon as an upload is complete.
 //!
-//! It also asks the replicas whether their disks have room, and has them compile what they have no code for. A host that does not
-//! answer, or whose disk has stalled, stops nothing.
+//! It also asks the replicas whether their disks have room, and has them compile what they have no code for. A host
+//! that does not answer, or whose disk has stalled, stops nothing.
 //!
 //! The replicas are first asked for so much room that any usual migration fits. Only if one lacks that, this host
 //! [measures](super::measurement) the migration, and asks again for what it really needs.
@@ -52,7 +52,7 @@ enum Admission {
     Measuring,
 }
 
-/// When a wait for other hosts ends that begins now.
+/// The deadline of a wait for other hosts that begins now. The wait gets half of the caller's `timeout`.
 fn end_of_patience(timeout: Option<Duration>) -> Instant {
     Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX)
 }
@@ -76,27 +76,28 @@ impl Readiness {
     /// Waits until neither this host nor any other that answers is still compiling the module, but at most half of the
     /// caller's `timeout`.
     pub async fn wait(&self, digest: Digest, timeout: Option<Duration>) {
-        let until = end_of_patience(timeout);
+        let deadline = end_of_patience(timeout);
         // The upload is complete at this index. A host that has applied it has begun to compile the module.
         let applied = self.group.applied_index();
-        let mut pauses = Backoff::new(INTERVAL / 16, INTERVAL);
-        while Instant::now() < until {
+        let mut backoff = Backoff::new(INTERVAL / 16, INTERVAL);
+        while Instant::now() < deadline {
             let others = self.host.peer_ids().into_iter().map(|id| self.is_ready(id, digest, applied));
             let others = futures::future::join_all(others).await;
             if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
                 return;
             }
-            tokio::time::sleep(pauses.pause()).await;
+            tokio::time::sleep(backoff.pause()).await;
         }
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }
 
-    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it. `demand` is
-    /// what its dry run has written. Reserves nothing.
+    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it.
+    /// `demand` is what its dry run has written. Reserves nothing.
     pub async fn check_space(
         &self,
         machine: &MachineReader,
-        (name, schema): (&str, u32),
+        name: &str,
+        schema: u32,
         demand: Demand,
     ) -> Result<(), Refusal> {
         if !migrates(machine, name, schema) {
@@ -110,15 +111,17 @@ impl Readiness {
     pub async fn reserve_space(
         &self,
         machine: &MachineReader,
-        module: (&[u8], &str, u32),
+        digest: &[u8],
+        name: &str,
+        schema: u32,
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let mut until = end_of_patience(timeout);
+        let mut deadline = end_of_patience(timeout);
         loop {
-            match self.admit(machine, module, timeout).await? {
+            match self.admit(machine, digest, name, schema, timeout).await? {
                 Admission::Granted => return Ok(()),
-                Admission::Measuring => until = end_of_patience(timeout),
-                Admission::Occupied if Instant::now() < until => tokio::time::sleep(SPACE_PAUSE).await,
+                Admission::Measuring => deadline = end_of_patience(timeout),
+                Admission::Occupied if Instant::now() < deadline => tokio::time::sleep(SPACE_PAUSE).await,
                 Admission::Occupied => {
                     let message = "the free disk space is reserved for the migrations of other machines. Nothing was \
                                    changed: try again when they have ended";
@@ -128,21 +131,29 @@ impl Readiness {
         }
     }
 
-    /// Has the replicas reserve the disk space for activating a module. Returns false if that must be tried again soon: other
-    /// machines have reserved the space, or the migration is still being measured. Refuses if the space is lacking in any case.
+    /// Has the replicas reserve the disk space for activating a module. Returns false if that must be tried again soon:
+    /// other machines have reserved the space, or the migration is still being measured. Refuses if the space is
+    /// lacking in any case.
     pub async fn try_reserve_space(
         &self,
         machine: &MachineReader,
-        module: (&[u8], &str, u32),
+        digest: &[u8],
+        name: &str,
+        schema: u32,
         timeout: Option<Duration>,
     ) -> Result<bool, Refusal> {
-        Ok(self.admit(machine, module, timeout).await? == Admission::Granted)
+        Ok(self.admit(machine, digest, name, schema, timeout).await? == Admission::Granted)
     }
 
+    /// One attempt to reserve the disk space for activating a module with this digest, name and schema version. First
+    /// asks the replicas for a generous presumed amount. If one lacks that, measures the migration, and asks for the
+    /// measured amount.
     async fn admit(
         &self,
         machine: &MachineReader,
-        (digest, name, schema): (&[u8], &str, u32),
+        digest: &[u8],
+        name: &str,
+        schema: u32,
         timeout: Option<Duration>,
     ) -> Result<Admission, Refusal> {
         // The machine refuses a malformed digest.
@@ -167,6 +178,7 @@ impl Readiness {
                 self.host.id()
             )));
         };
+        // The dry run itself has run out of space on this host.
         if !demand.is_complete {
             if space::reserved_by_others(group) > 0 {
                 return Ok(Admission::Occupied);
@@ -183,8 +195,9 @@ impl Readiness {
         admission_by(&self.shortages(machine, measured, timeout).await)
     }
 
-    /// Asks the replicas for disk space, and returns the replies of those that lack it. Then none keeps a reservation: two machines
-    /// could otherwise wait for each other.
+    /// Asks the replicas for disk space, and returns the replies of those that lack it. If any does, all replicas
+    /// release their reservations. Otherwise two machines could each hold space on one host while waiting for the
+    /// other's.
     async fn shortages(
         &self,
         machine: &MachineReader,
@@ -210,13 +223,13 @@ impl Readiness {
         self.is_any_compiling(machine, digest, true, timeout).await
     }
 
-    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait`]. But a rollback may be urgent, so it
-    /// waits for no host that is merely behind.
+    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait`]. But a rollback may be
+    /// urgent, so it waits for no host that is merely behind.
     pub async fn compile(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
         let Ok(digest) = Digest::try_from(digest) else { return };
-        let until = end_of_patience(timeout);
+        let deadline = end_of_patience(timeout);
         let mut is_compiling = self.begin_compiling(machine, digest, timeout).await;
-        while is_compiling && Instant::now() < until {
+        while is_compiling && Instant::now() < deadline {
             tokio::time::sleep(INTERVAL).await;
             is_compiling = self.is_any_compiling(machine, digest, false, timeout).await;
         }
@@ -238,13 +251,16 @@ impl Readiness {
             || replies.iter().any(|(_, reply)| reply.applied_index > 0 && !reply.halted && !reply.module_ready)
     }
 
-    /// Does on this replica what a request asks for before an activation or a rollback, and returns that part of the reply.
+    /// Does on this replica what a request asks for before an activation or a rollback, and returns that part of the
+    /// reply.
     pub async fn prepare(&self, machine: &MachineReader, request: &ConditionRequest) -> ConditionReply {
         let mut reply = ConditionReply::default();
         if self.group.status.halted().is_some() || self.host.delays.is_stalled() {
             return reply;
         }
-        if let Some(digest) = Digest::try_from(&*request.module).ok().filter(|_| request.compiles) {
+        if request.compiles
+            && let Ok(digest) = Digest::try_from(&*request.module)
+        {
             compiled::begin(&self.compiler, machine, digest).await;
         }
         if !request.module_name.is_empty() {
@@ -255,23 +271,26 @@ impl Readiness {
         reply
     }
 
-    /// The replies of the replicas that answer within `patience`, and within a third of the caller's `timeout`.
+    /// Sends a request to all replicas, including this host's. Returns the replies that arrive within `time_max`, and
+    /// within a third of the caller's `timeout`.
     async fn ask_replicas(
         &self,
         machine: &MachineReader,
         request: ConditionRequest,
-        patience: Duration,
+        time_max: Duration,
         timeout: Option<Duration>,
     ) -> Vec<(NodeId, ConditionReply)> {
         let request = ConditionRequest { group: self.group.id, ..request };
         let members = self.group.members();
-        let time = timeout.map_or(patience, |timeout| patience.min(timeout / 3));
+        let time = timeout.map_or(time_max, |timeout| time_max.min(timeout / 3));
         let ids: BTreeSet<NodeId> =
             members.voters.iter().chain(&members.voters_outgoing).chain(&members.learners).copied().collect();
-        let asked = ids.into_iter().map(|id| self.ask(id, machine, &request, time));
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+        let calls = ids.into_iter().map(|id| self.ask(id, machine, &request, time));
+        futures::future::join_all(calls).await.into_iter().flatten().collect()
     }
 
+    /// Asks one replica. `None` if it does not answer within `time`, or as soon as its host is found to be down or
+    /// stalled.
     async fn ask(
         &self,
         id: NodeId,
@@ -335,7 +354,8 @@ fn migration_size(demand: Demand) -> MigrationSize {
     }
 }
 
-/// Decides by the replies of the replicas that lack space. Refuses if one lacks it even without the migrations of other machines.
+/// Decides by the replies of the replicas that lack space. Refuses if one lacks it even without the migrations of other
+/// machines.
 fn admission_by(shortages: &[(NodeId, ConditionReply)]) -> Result<Admission, Refusal> {
     let lacking = shortages.iter().filter(|(_, reply)| reply.needed_bytes > reply.free_bytes).map(|(id, reply)| {
         format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)

@@ -1,5 +1,5 @@
-//! Signatures of modules. A signed module is the component followed by one custom section, so it is still a component, and
-//! stays signed wherever it is copied:
+//! Signatures of modules. A signed module is the component followed by one custom section, so it is still a component,
+//! and stays signed wherever it is copied:
 //!
 //! ```text
 //! 1 byte     0, the id of a custom section

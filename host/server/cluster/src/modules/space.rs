@@ -1,5 +1,5 @@
-//! Whether this host's disk has room for an activation: for the state that it keeps, and for the writes of its migration. A replica
-//! without it would halt at the entry, and since hosts have similar disks, all of them would.
+//! Whether this host's disk has room for an activation: for the state that it keeps, and for the writes of its
+//! migration. A replica without it would halt at the entry, and since hosts have similar disks, all of them would.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +20,14 @@ use tokio::task::spawn_blocking;
 const MARGIN_BYTES: u64 = 32 << 20;
 /// An activation that writes up to so many bytes may take a host below `disk.free_min`, as a write may.
 const SMALL_BYTES: u64 = 1 << 20;
-/// A migration that is not measured is presumed to need so many times the size of the database. That is enough to write all data
-/// twice, both to the write-ahead log and to the database file.
+/// A migration that is not measured is presumed to need so many times the size of the database. That is enough to write
+/// all data twice, both to the write-ahead log and to the database file.
 const PRESUMED_COPIES: u64 = 4;
 /// What must be free besides for such a migration, in bytes, because even that of an empty machine may create data.
 const PRESUMED_MARGIN_BYTES: u64 = 256 << 20;
-/// Bytes per second at which a slow host reads or stores a state, and the time that it may take for the smallest one.
+/// Bytes per second at which a slow host reads or stores a state.
 const BYTES_PER_SECOND: u64 = 16 << 20;
+/// The time that such a host may take for the smallest state.
 const TIME_MIN: Duration = Duration::from_secs(5);
 
 /// By group, the activations that were admitted. A rollout migrates many machines at once.
@@ -41,8 +42,8 @@ struct Reservation {
     until: Instant,
 }
 
-/// The free bytes that an activation needs, and those that there are. If they are equal, the activation must wait for the
-/// migrations of other machines.
+/// The free bytes that an activation needs, and those that there are. If they are equal, the activation must wait for
+/// the migrations of other machines.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shortage {
     pub needed_bytes: u64,
@@ -69,7 +70,7 @@ pub async fn shortage(host: &HostState, machine: &MachineReader, request: &Condi
     let shares_chunks = host.directory.current().supports(ClusterFeature::ChunkedStates);
     let machine = machine.clone();
     let request = request.clone();
-    let look = move || -> anyhow::Result<Option<Shortage>> {
+    let examine = move || -> anyhow::Result<Option<Shortage>> {
         let disk = Disk {
             free_bytes: Simulated::now().free_bytes.map_or_else(|| free_bytes(&folder), Ok)?,
             free_min: settings.disk.free_min,
@@ -78,7 +79,7 @@ pub async fn shortage(host: &HostState, machine: &MachineReader, request: &Condi
         };
         disk.shortage(&machine, &request)
     };
-    spawn_blocking(look).await.ok()?.unwrap_or_else(|error| {
+    spawn_blocking(examine).await.ok()?.unwrap_or_else(|error| {
         tracing::warn!(group, error = %chain(&*error), "the disk space that an activation needs is unknown");
         None
     })
@@ -94,6 +95,8 @@ struct Disk {
 }
 
 impl Disk {
+    /// What this disk lacks for the activation in a request; `None` if it has room. If the request has the module's
+    /// digest and there is room, also reserves the space, in the place of the machine's earlier reservation.
     fn shortage(&self, machine: &MachineReader, request: &ConditionRequest) -> anyhow::Result<Option<Shortage>> {
         let group = request.group;
         let reserves = !request.module.is_empty();
@@ -102,44 +105,53 @@ impl Disk {
             RESERVATIONS.lock().retain(|other, reservation| *other != group && reservation.until > now);
         }
         let room = self.free_bytes.saturating_sub(self.free_min).saturating_sub(reserved_by_others(group));
-        // All data counts as changed if it fits. Such an estimate must leave room for the next machine.
+        // The estimate counts all data as changed if that fits into the given room. Only half of the room is offered,
+        // so that such a generous estimate leaves some for the next machine.
         let state_with_margin = machine.bytes_to_activate(&request.module_name, request.module_schema, room / 2)?;
         let Some(state_bytes) = state_with_margin.checked_sub(MARGIN_BYTES) else { return Ok(None) };
         let measured_bytes = request.migration.map_or(0, |size| self.needed_by(size));
         let mut presumed_bytes = 0;
-        let mut left_bytes = MARGIN_BYTES;
+        let mut must_stay_free_bytes = MARGIN_BYTES;
         if request.presumes_migration {
             presumed_bytes = self.database_bytes.max(machine.data_bytes()).saturating_mul(PRESUMED_COPIES);
-            left_bytes = self.free_min.saturating_add(PRESUMED_MARGIN_BYTES);
+            must_stay_free_bytes = self.free_min.saturating_add(PRESUMED_MARGIN_BYTES);
         } else if state_bytes.saturating_add(measured_bytes) > SMALL_BYTES {
-            left_bytes = self.free_min.max(MARGIN_BYTES);
+            must_stay_free_bytes = self.free_min.max(MARGIN_BYTES);
         }
         let migration_bytes = measured_bytes.saturating_add(presumed_bytes);
-        let needed_bytes = left_bytes.saturating_add(state_bytes).saturating_add(migration_bytes);
+        let needed_bytes = must_stay_free_bytes.saturating_add(state_bytes).saturating_add(migration_bytes);
+        // The state that is kept shares its unchanged chunks with earlier ones, so the reservation can be smaller than
+        // the estimate.
         let changed_bytes = if self.shares_chunks { machine.changed_bytes() } else { None };
         let stored_bytes = changed_bytes.map_or(state_bytes, |changed| changed.min(state_bytes));
-        let bytes = stored_bytes.saturating_add(measured_bytes);
+        let bytes_to_reserve = stored_bytes.saturating_add(measured_bytes);
 
         let mut reservations = RESERVATIONS.lock();
-        let of_others = if reserves { sum_of_others(&reservations, group, request.presumes_migration) } else { 0 };
-        // Their migrations may be using space at this moment that they give back.
-        if needed_bytes > self.free_bytes.saturating_add(of_others) {
+        let reserved_by_other_machines =
+            if reserves { sum_of_others(&reservations, group, request.presumes_migration) } else { 0 };
+        // The migrations of other machines may be using space at this moment that they will give back. If the need
+        // exceeds even that, waiting cannot help.
+        if needed_bytes > self.free_bytes.saturating_add(reserved_by_other_machines) {
             return Ok(Some(Shortage { needed_bytes, free_bytes: self.free_bytes }));
         }
-        let with_others = left_bytes.saturating_add(of_others).saturating_add(bytes).saturating_add(presumed_bytes);
-        if needed_bytes.max(with_others) > self.free_bytes {
+        let needed_with_others = must_stay_free_bytes
+            .saturating_add(reserved_by_other_machines)
+            .saturating_add(bytes_to_reserve)
+            .saturating_add(presumed_bytes);
+        // The activation would fit alone, but not beside the others. Equal numbers tell the caller to wait for them.
+        if needed_bytes.max(needed_with_others) > self.free_bytes {
             return Ok(Some(Shortage { needed_bytes, free_bytes: needed_bytes }));
         }
-        if reserves && bytes.saturating_add(presumed_bytes) > SMALL_BYTES {
-            let until = Instant::now() + time_for(bytes.max(presumed_bytes / PRESUMED_COPIES));
-            let bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
-            reservations.insert(group, Reservation { bytes, presumed_bytes, until });
+        if reserves && bytes_to_reserve.saturating_add(presumed_bytes) > SMALL_BYTES {
+            let until = Instant::now() + time_for(bytes_to_reserve.max(presumed_bytes / PRESUMED_COPIES));
+            let bytes_to_reserve = if bytes_to_reserve > SMALL_BYTES { bytes_to_reserve } else { 0 };
+            reservations.insert(group, Reservation { bytes: bytes_to_reserve, presumed_bytes, until });
         }
         Ok(None)
     }
 
-    /// The bytes that this replica needs for a migration that was measured on any replica. Its file may have fewer free pages
-    /// than that one's, but cannot grow by more than the pages that are written.
+    /// The bytes that this replica needs for a migration that was measured on any replica. Its file may have fewer free
+    /// pages than that one's, but cannot grow by more than the pages that are written.
     fn needed_by(&self, size: MigrationSize) -> u64 {
         let demand = Demand {
             wal_bytes: size.wal_bytes,

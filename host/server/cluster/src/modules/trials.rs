@@ -1,6 +1,6 @@
-//! Trials of modules (dry runs and rehearsals), reads of older states, and explanations of entries. Owns who may run one
-//! and when, and how slowly its caller may read.
-//! [`telegraft_machine::trial`] runs the trial itself, and `api` formats its reports.
+//! Trials of modules (dry runs and rehearsals), reads of older states, and explanations of entries. Owns who may run
+//! one and when, and how slowly its caller may read. [`telegraft_machine::trial`] runs the trial itself, and `api`
+//! formats its reports.
 //!
 //! A host runs one trial at a time, on a thread of its own, so that a trial takes only CPU time and disk from the
 //! machine. A caller gets the slot before its module is received, so that the modules of waiting callers take no
@@ -20,7 +20,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_machine::{
-    MachineReader,
+    Label, MachineReader,
     trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
@@ -47,10 +47,11 @@ pub(super) const TRIALS_FOLDER: &str = "trials";
 const RECEIVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of a rehearsal's reports that wait for the caller.
 const REPORTS_WAITING_MAX: usize = 16;
-/// How long a report, or a part of a backup, may wait for a place in the queue. A caller that reads nothing for this long
-/// blocks all other trials.
+/// How long a report, or a part of a backup, may wait for a place in the queue. A caller that reads nothing for this
+/// long blocks all other trials.
 pub const READ_TIME_MAX: Duration = Duration::from_secs(30);
-/// Disk space without which no trial begins, in bytes. It needs more for what it changes, and fails when it reaches the reserve.
+/// Disk space without which no trial begins, in bytes. It needs more for what it changes, and fails when it reaches the
+/// reserve.
 const SPACE_BYTES_MIN: u64 = 8 << 20;
 /// Maximum number of exports at a time. Each may use a core.
 const EXPORTS_MAX: usize = 2;
@@ -112,8 +113,8 @@ impl TrialRoom {
         if self.slot.available_permits() == 0 { Err(busy()) } else { Ok(()) }
     }
 
-    /// Takes the slot for something else that copies a machine's state, with a folder for the copy. The folder is removed on
-    /// drop, or at the host's next start.
+    /// Takes the slot for something else that copies a machine's state, with a folder for the copy. The folder is
+    /// removed on drop, or at the host's next start.
     ///
     /// # Errors
     ///
@@ -122,6 +123,7 @@ impl TrialRoom {
         self.with_folder(self.slot.clone().try_acquire_owned().map_err(|_| busy())?).await
     }
 
+    /// Creates a temporary folder for the holder of a slot, and returns both.
     async fn with_folder(&self, slot: OwnedSemaphorePermit) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let failed = |e| Refusal::new(Cause::ReadFailed, "the machine's state cannot be copied").caused_by(e);
         let folder = self.folder.clone();
@@ -156,7 +158,7 @@ impl TrialRoom {
             if room.all_run.load(Relaxed) {
                 room.clear_compiled();
             }
-            trial::dry_run_on_empty(&room.compiler, (room.folder.as_path(), host.left_by_copies()), &candidate)
+            trial::dry_run_on_empty(&room.compiler, room.folder.as_path(), host.left_by_copies(), &candidate)
                 .map_err(refused)
         };
         Ok(tokio::task::spawn_blocking(run).await.map_err(panicked)??)
@@ -183,7 +185,7 @@ impl TrialRoom {
         let mut modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
         modules.extend(self.tried.digest());
         let directory = self.directory.borrow().clone();
-        // One that was uploaded for a prefix is tried before anything keeps it.
+        // A module that was uploaded for a prefix stays too, because it is tried before a template or rollout keeps it.
         modules.extend(
             directory
                 .modules
@@ -231,7 +233,8 @@ impl Trials {
         self.run(slot, run).await
     }
 
-    /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the caller.
+    /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the
+    /// caller.
     pub async fn at<T: Send + 'static>(
         self: &Arc<Self>,
         index: Index,
@@ -243,7 +246,8 @@ impl Trials {
         self.run(self.admit().await?, run).await
     }
 
-    /// Applies the entry at `index` again, to the state before it, which is rebuilt. `render` runs on the trial's thread.
+    /// Applies the entry at `index` again, to the state before it, which is rebuilt. `render` runs on the trial's
+    /// thread.
     pub async fn explain<T: Send + 'static>(
         self: &Arc<Self>,
         index: Index,
@@ -258,44 +262,46 @@ impl Trials {
     /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
     pub async fn salvage(
         self: &Arc<Self>,
-        (name, through): (String, Index),
+        name: String,
+        through: Index,
         to: impl std::io::Write + Send + 'static,
         is_gone: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<(), Refusal> {
         let run = move |trials: &Self, _: &Cancellation| {
-            let names = (&*trials.host.member.cluster, &*name);
-            let left = trials.host.left_by_copies();
-            trials.trial(&is_gone).salvage((&*trials.log, through), left, names, to).map(drop)
+            let label = Label::new(&trials.host.member.cluster, &name);
+            let reserve_bytes = trials.host.left_by_copies();
+            trials.trial(&is_gone).salvage(&*trials.log, through, reserve_bytes, label, to).map(drop)
         };
         self.run(self.admit().await?, run).await
     }
 
-    /// Replays the newest writes with another module, and compares the results. `asked`, which gives the module and
+    /// Replays the newest writes with another module, and compares the results. `request`, which gives the module and
     /// the number of writes, is awaited when the trial has the slot. Each report passes through `render` on the
     /// trial's thread, and then through the returned queue. If the rehearsal ends early, the queue's last item is a
     /// refusal.
     pub async fn rehearse<T: Send + 'static, E: From<Refusal>>(
         self: &Arc<Self>,
-        asked: impl Future<Output = Result<(Candidate, u64), E>>,
+        request: impl Future<Output = Result<(Candidate, u64), E>>,
         render: impl Fn(Result<Report, Refusal>) -> T + Clone + Send + 'static,
     ) -> Result<mpsc::Receiver<T>, E> {
         let slot = self.admit().await?;
-        let (candidate, last) = receive(asked).await?;
+        let (candidate, write_count) = receive(request).await?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let trials = self.clone();
-        let last_word = reports.clone();
-        let end = render.clone();
-        let listener = Listener::new(reports, READ_TIME_MAX);
+        let refusal_sender = reports.clone();
+        let render_refusal = render.clone();
+        let sender = Listener::new(reports, READ_TIME_MAX);
         let run = move || {
             let _slot = slot;
-            let on = &mut |event| listener.tell(render(Ok(Report::Event(event))));
-            let rehearsed = trials.trial(&|| listener.is_gone()).rehearse(&candidate, &*trials.log, last, on);
+            let on_event = &mut |event| sender.tell(render(Ok(Report::Event(event))));
+            let rehearsed =
+                trials.trial(&|| sender.is_gone()).rehearse(&candidate, &*trials.log, write_count, on_event);
             match rehearsed {
-                Ok(rehearsal) => listener.tell(render(Ok(Report::Done(Box::new(rehearsal))))),
-                Err(_) if listener.does_not_read() => {}
+                Ok(rehearsal) => sender.tell(render(Ok(Report::Done(Box::new(rehearsal))))),
+                Err(_) if sender.does_not_read() => {}
                 Err(error) => return Err(refused(error)),
             }
-            if listener.does_not_read() { Err(not_read()) } else { Ok(()) }
+            if sender.does_not_read() { Err(not_read()) } else { Ok(()) }
         };
         let running = tokio::task::spawn_blocking(run);
         tokio::spawn(async move {
@@ -305,7 +311,7 @@ impl Trials {
                 Err(error) => panicked(error),
             };
             // The slot is free by now. This waits for the caller, and is dropped with it.
-            let _ = last_word.send(end(Err(refusal))).await;
+            let _ = refusal_sender.send(render_refusal(Err(refusal))).await;
         });
         Ok(queue)
     }
@@ -318,7 +324,8 @@ impl Trials {
         Ok(slot)
     }
 
-    /// Runs a trial on a thread of its own, which keeps the slot. The cancellation says that the caller has dropped this future.
+    /// Runs a trial on a thread of its own, which keeps the slot. The cancellation says that the caller has dropped
+    /// this future.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         slot: OwnedSemaphorePermit,

@@ -1,5 +1,5 @@
-//! The module of the newest dry run, which a host keeps for a while if the caller asks for that. So a caller that tries it on
-//! many machines sends it once, and the host compiles it once.
+//! The module of the newest dry run, which a host keeps for a while if the caller asks for that. So a caller that tries
+//! it on many machines sends it once, and the host compiles it once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 /// How long a module is kept after its last dry run has begun.
 const KEPT_TIME: Duration = Duration::from_secs(60);
 
-/// At most one module.
+/// Holds the module of the newest dry run, and no other.
 #[derive(Default)]
 pub struct TriedModule(Arc<Mutex<Option<Arc<Kept>>>>);
 
@@ -25,7 +25,8 @@ struct Kept {
 }
 
 impl TriedModule {
-    /// Keeps and returns the module with this digest. If no `bytes` were sent, that is the one which `who` has sent before.
+    /// Keeps and returns the module with this digest. If no `bytes` were sent, that is the one which `who` has sent
+    /// before.
     ///
     /// # Errors
     ///
@@ -48,6 +49,7 @@ impl TriedModule {
         *place.lock() = Some(kept);
         tokio::spawn(async move {
             tokio::time::sleep(KEPT_TIME).await;
+            // A later use has replaced the entry, and has a timer of its own.
             place.lock().take_if(|kept| Arc::as_ptr(kept) == this_use.as_ptr());
         });
         Ok(bytes)

@@ -1,6 +1,6 @@
-//! Creates a machine for the first write to its name, where a template allows that. Owns which writes may: only those that
-//! the template's module could take, from a caller with the permission. The directory checks the quota, and makes one machine
-//! of several such requests.
+//! Creates a machine for the first write to its name, where a template allows that. Owns which writes may: only those
+//! that the template's module could take, from a caller with the permission. The directory checks the quota, and makes
+//! one machine of several such requests.
 
 use std::{
     sync::Arc,
@@ -44,9 +44,11 @@ impl Awaited {
             return Err(Refusal::bad_call(format!("`{method}` is a read, and only a write creates a machine")));
         }
         let pool = &self.service.pool;
-        let Some(input) = pool.get_message_by_name(&declared.input).filter(|_| check_maps(pool).is_ok()) else {
+        // A payload that cannot be checked safely here is left to the module.
+        let Some(input) = pool.get_message_by_name(&declared.input) else { return Ok(()) };
+        if check_maps(pool).is_err() {
             return Ok(());
-        };
+        }
         let payload = payload.clone();
         let decoded = spawn_blocking(move || DynamicMessage::decode(input, payload).map(drop)).await;
         let decoded = decoded.map_err(|e| Refusal::panicked("the check of a first write", e))?;
@@ -86,7 +88,8 @@ impl Machines {
         Ok(Some(Awaited { module, service }))
     }
 
-    /// Refuses a caller whose write would not create the missing machine `name`. `unknown` is the refusal of a call to it.
+    /// Refuses a caller whose write would not create the missing machine `name`. `unknown` is the refusal of a call to
+    /// it.
     ///
     /// # Errors
     ///
@@ -154,7 +157,8 @@ impl Machines {
     }
 }
 
-/// A refusal by the directory, without what a client would take for its machine's index, leader or outcome.
+/// Translates a refusal by the directory for the client whose write was to create a machine. Leaves out the directory's
+/// index, leader and outcome, which the client would take for those of its machine.
 fn for_writer(refusal: Refusal) -> Refusal {
     let cause = match refusal.cause {
         Cause::Rejected(Code::ResourceExhausted) => Cause::QuotaUsed,

@@ -1,5 +1,5 @@
-//! Creates, restores, renames and drops machines. Owns the steps around the directory's command: what is checked before, what
-//! a client may rely on when it has the answer, and what continues if the client leaves.
+//! Creates, restores, renames and drops machines. Owns the steps around the directory's command: what is checked
+//! before, what a client may rely on when it has the answer, and what continues if the client leaves.
 
 use std::{
     sync::Arc,
@@ -32,7 +32,7 @@ use tonic::Code;
 use super::replacing;
 use crate::{
     activations::changes::{check_restored_module, store_in_directory},
-    levels::{check_at_least, check_level},
+    levels::{check_at_least, check_feature},
     machines::{
         Machines,
         beginning::Beginning,
@@ -84,8 +84,8 @@ fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
 impl Operation {
     /// Creates a machine, with the module, the limits and the own settings of the machine `from` unless that is empty.
     /// Otherwise it gets what its templates have.
-    pub async fn create(&self, asked: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
-        let v1::CreateMachine { name, replicas, from, own_module } = asked;
+    pub async fn create(&self, request: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
+        let v1::CreateMachine { name, replicas, from, own_module } = request;
         let host = &self.machines.shared.host;
         let timeout = self.timeout;
         // Read this first, so that nothing is created if the other machine does not exist.
@@ -102,9 +102,11 @@ impl Operation {
         // Until its first turn, the replica would be taken for one that does not vote.
         self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
         // Otherwise a client could create machines faster than they elect their leaders.
-        let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
-        self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
+        let election_wait = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
+        self.until_it_runs(&created, Some(election_wait), |replica| replica.group.leader() != 0).await;
         let has_template = created.takes_module || host.directory.current().template_limits(&created.name).is_some();
+        // The new machine is set up from the first of these sources that exists: the machine that it copies, its
+        // templates, or the cluster's default limits.
         let (setup, done) = match (copied, Beginning::of_cluster(host)) {
             (Some(copied), _) => {
                 (format!("like {from}"), copied.apply(&self.machines, &self.who, &created.name, timeout).await)
@@ -144,10 +146,11 @@ impl Operation {
         }
         if hold_alarms {
             // A leader of an earlier release would fire them.
-            check_level(level, "a restore that holds alarms")?;
+            check_feature(ClusterFeature::Calls, level, "a restore that holds alarms")?;
         }
-        let restored = Restored::receive(host, (data, replaced_index), rest).await?;
-        // Whoever has made the backup or the request chooses these texts.
+        let restored = Restored::receive(host, data, replaced_index, rest).await?;
+        // The origin and the former names come from the backup or the request, so they are not trusted: invalid ones
+        // are left out.
         let origin = [&restored.source.origin, &origin]
             .into_iter()
             .find(|one| origin_id(one) != 0 && one.len() <= ORIGIN_BYTES_MAX);
@@ -156,9 +159,9 @@ impl Operation {
         let former_names = former_names.into_iter().take(FORMER_NAMES_MAX).chain([restored.former_name.clone()]);
         let former_names = former_names.filter(|name| bad_name(name).is_none()).collect();
         let mark =
-            if !ClusterFeature::Calls.is_enabled_at(level) { None } else { Some(restored.mark(host.clone()).await?) };
-        let alarm_hold = mark.filter(|_| hold_alarms);
-        let asked = CreateMachine {
+            if ClusterFeature::Calls.is_enabled_at(level) { Some(restored.mark(host.clone()).await?) } else { None };
+        let alarm_hold = if hold_alarms { mark } else { None };
+        let command = CreateMachine {
             name,
             replicas,
             alarm_hold,
@@ -166,12 +169,15 @@ impl Operation {
             former_names,
             ..CreateMachine::default()
         };
-        // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
-        let created = tokio::spawn(async move { self.create_restored(restored, asked).await });
+        // Spawned, so that a client that disconnects cannot cancel it: the machine may have been created already, and
+        // need the files.
+        let created = tokio::spawn(async move { self.create_restored(restored, command).await });
         Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
     }
 
-    async fn create_restored(&self, restored: Restored, asked: CreateMachine) -> Result<MachineRecord, Refusal> {
+    /// Stores the modules of a received backup, checks that this cluster can run its machine, and has the directory
+    /// create the machine. Then waits for a limited time until the machine takes writes.
+    async fn create_restored(&self, restored: Restored, command: CreateMachine) -> Result<MachineRecord, Refusal> {
         let host = &self.machines.shared.host;
         let timeout = self.timeout;
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
@@ -188,57 +194,62 @@ impl Operation {
         let check = move || telegraft_machine::check_folder(machines.compiler(), &*machines.modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
-        let needed =
+        let needed_level =
             checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
         let mut level = host.directory.current().level;
-        if level < ClusterFeature::CallPeers.level().max(needed) {
+        // This host's directory may be behind, so a level that seems too low is confirmed first.
+        if !ClusterFeature::CallPeers.is_enabled_at(level) || level < needed_level {
             level = self.machines.current_directory(self.deadline()).await?.level;
         }
         // Hosts of an earlier release would have other digests, and halt at a change of these tables.
-        check_at_least(needed, level, "a backup of a machine with settings, calls, imports or files")?;
-        let asked = if !ClusterFeature::CallPeers.is_enabled_at(level) {
-            CreateMachine { source: None, former_names: Vec::new(), ..asked }
+        check_at_least(needed_level, level, "a backup of a machine with settings, calls, imports or files")?;
+        let command = if ClusterFeature::CallPeers.is_enabled_at(level) {
+            command
         } else {
-            asked
+            CreateMachine { source: None, former_names: Vec::new(), ..command }
         };
-        let create = CreateMachine { founder: host.id(), restored: restored.name(), down: host.suspects(), ..asked };
-        // Even if this host stops now, the machine may be created, and need the files.
+        let create = CreateMachine { founder: host.id(), restored: restored.name(), down: host.suspects(), ..command };
+        // From here on the files must stay even if this host stops, because the machine may be created. They are
+        // removed only after a refusal that certainly had no effect.
         let folder = restored.keep();
         let created = self.change(Change::CreateMachine(create)).await;
         if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
             let _ = tokio::fs::remove_dir_all(folder).await;
         }
         let created = created?;
-        // It begins as a group of one, which elects itself.
+        // A restored machine begins as a group of one, so this host elects itself.
         self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
+        // A caller that cannot inspect the machine cannot watch the copies arrive, so the answer waits for them.
         let can_follow = self.who.may(host, Permission::Inspect, &created.name);
-        let patience = if can_follow { COPIES_PATIENCE } else { COPY_TIME_MAX };
-        let patience = timeout.map_or(patience, |timeout| patience.min(timeout / 4));
-        until_record(host, created.group, patience, |record| !record.awaits_copies).await;
+        let copies_wait = if can_follow { COPIES_PATIENCE } else { COPY_TIME_MAX };
+        let copies_wait = timeout.map_or(copies_wait, |timeout| copies_wait.min(timeout / 4));
+        until_record(host, created.group, copies_wait, |record| !record.awaits_copies).await;
         Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
     }
 
-    /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one, and
-    /// warnings for people.
+    /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one,
+    /// and warnings for people.
     pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
         let command = |change, sealed| match change {
             Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
             Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
         };
-        // If the client leaves, this ends all the same: a sealed machine serves nobody.
+        // Spawned, so that a client that disconnects cannot leave a machine sealed, which would then serve nobody.
         let work = async move {
             let sealed = match self.machines.seal(change.clone(), force, self.deadline()).await {
                 Ok(sealed) => sealed,
                 Err(refusal) => return Err(self.explain(refusal, &command(change, None)).await),
             };
             let changed = self.change(command(change, sealed.fences.clone())).await;
-            if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
+            let is_refused = changed.as_ref().is_err_and(|refusal| refusal.applied == Applied::No);
+            if is_refused && let Some(fences) = sealed.fences {
                 let machines = self.machines.clone();
-                tokio::spawn(async move { sealing::undo(&machines.directory.writes, sealed.fences).await });
+                tokio::spawn(async move { sealing::undo(&machines.directory.writes, fences.fences).await });
             }
             let changed = changed?;
             if changed.named_at > 0 && sealed.warning.is_none() {
-                // Its alarms get the settings of the new name at once. If this fails, the first call by that name sees to it.
+                // Waiting here gives the machine's alarms the settings of its new name at once. If that fails, the
+                // first call by the new name has the machine take them.
                 self.machines
                     .shared
                     .host
@@ -281,7 +292,8 @@ impl Operation {
         }
     }
 
-    /// Adds to the directory's refusal of a change who has got there first.
+    /// If the directory has refused a change because a name is missing or taken, adds who has last changed that
+    /// machine.
     async fn explain(&self, refusal: Refusal, change: &Change) -> Refusal {
         let host = &self.machines.shared.host;
         // The name that must exist, and the one that must not.
@@ -319,8 +331,8 @@ impl Operation {
         self.machines.shared.host.directory.until(self.deadline(), |state| state.machines.contains_key(&group)).await;
     }
 
-    /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one that is
-    /// on other hosts.
+    /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one
+    /// that is on other hosts.
     async fn until_it_runs(
         &self,
         created: &MachineRecord,

@@ -17,23 +17,23 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
         // The directory refuses this, with similar names.
         return Ok(());
     };
-    let asked = record.voters.iter().map(|id| applied_on(machines, &record, *id));
-    let applied: Vec<Index> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let calls = record.voters.iter().map(|id| applied_on(machines, &record, *id));
+    let applied: Vec<Index> = futures::future::join_all(calls).await.into_iter().flatten().collect();
     let newest = applied.iter().copied().max().unwrap_or(0);
     // A restored machine begins as a group of one, and the others join it.
     let members = machines.replica(record.group).map(|replica| replica.group.members().voters);
-    // One that is down may be lost, and its replacement may be waiting for this one.
+    // A voter that is down need not have joined. It may be lost, and its replacement may be waiting for this change.
     let host = &machines.shared().host;
     let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_missed(*id));
     let are_members = members.is_none_or(|members| {
         members.len() > record.voters.len() / 2 && record.voters.iter().all(|id| members.contains(id) || is_down(id))
     });
-    let have_it = applied.iter().filter(|index| **index > 0 && **index + LAG_MAX >= newest).count();
-    if are_members && have_it > record.voters.len() / 2 {
+    let voters_with_data = applied.iter().filter(|index| **index > 0 && **index + LAG_MAX >= newest).count();
+    if are_members && voters_with_data > record.voters.len() / 2 {
         return Ok(());
     }
     let message = format!(
-        "the data of {name} is on {have_it} of its {} voters, and is being copied to the others: try again soon",
+        "the data of {name} is on {voters_with_data} of its {} voters, and is being copied to the others: try again soon",
         record.voters.len()
     );
     Err(Refusal::new(Cause::NotCaughtUp, message))

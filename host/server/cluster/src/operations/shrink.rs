@@ -1,5 +1,5 @@
-//! Gives the free pages of this host's replica back to the disk, while it serves. Owns when that may run, the pause of the
-//! machine, and the new snapshot afterwards. [`Trial::shrink`] makes the copy.
+//! Gives the free pages of this host's replica back to the disk, while it serves. Owns when that may run, the pause of
+//! the machine, and the new snapshot afterwards. [`Trial::shrink`] makes the copy.
 
 use std::{
     path::Path,
@@ -8,7 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_machine::trial::{Trial, TrialError, file_bytes};
+use telegraft_directory::ClusterFeature;
+use telegraft_machine::trial::{FileSizes, Trial, TrialError, file_bytes};
 use telegraft_ports::Cancellation;
 use telegraft_proto::v1::{MachineFiles, ShrunkMachine};
 use telegraft_raft::Index;
@@ -19,7 +20,7 @@ use telegraft_server_base::{
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
 use crate::{
-    levels::check_level,
+    levels::check_feature,
     machines::{Machine, Machines, named::Named},
     modules::trials::CancelOnDrop,
     snapshots::take,
@@ -27,23 +28,23 @@ use crate::{
 
 /// How long to wait for the machine to pause. It does so after the entry that it is applying.
 const PAUSE_PATIENCE: Duration = Duration::from_secs(5);
-/// The waits before the attempts to replace the database, in milliseconds. A long read makes one fail, and each pauses the
-/// machine for a moment. The host takes no snapshots meanwhile.
+/// The waits before the attempts to replace the database, in milliseconds. A long read makes one fail, and each pauses
+/// the machine for a moment. The host takes no snapshots meanwhile.
 const WAITS_MS: [u64; 7] = [0, 250, 1_000, 2_000, 4_000, 8_000, 16_000];
 
-/// Shrinks this host's replica. It has every write that was acknowledged before, so their deleted rows are gone from its files.
+/// Shrinks this host's replica. It has every write that was acknowledged before, so their deleted rows are gone from
+/// its files.
 ///
 /// # Errors
 ///
 /// If the replica does not run, the disk has no room for the copy, or the database stays in use. Nothing is lost then.
 pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant) -> Result<ShrunkMachine, Refusal> {
-    // Hosts of lower levels charge for the number of a table's pages.
-    check_level(machine.host.directory.current().level, "shrinking a machine")?;
+    check_feature(ClusterFeature::Shrinking, machine.host.directory.current().level, "shrinking a machine")?;
     machine.check_not_halted()?;
     machine.until_current(deadline).await?;
     let (folder, slot) = machines.trial_room.enter_soon().await?;
-    // So the log keeps the entries that the copy needs.
-    let turn = machines.snapshot_turn().await;
+    // While this lock is held, the log is not compacted, and so keeps the entries that the copy needs to catch up.
+    let snapshot_lock = machines.snapshot_turn().await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
     let gone = Cancellation::default();
@@ -51,8 +52,8 @@ pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant)
     let _caller = CancelOnDrop(gone.clone());
     let run = move || {
         let _slot = slot;
-        let _turn = turn;
-        let begun = Instant::now();
+        let _snapshot_lock = snapshot_lock;
+        let started_at = Instant::now();
         let before = files_of(&machine);
         let (index, pause) = replace(&machines, &machine, folder.path(), &gone)?;
         let no_snapshot =
@@ -66,13 +67,14 @@ pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant)
         let to_bytes = after.database_bytes;
         tracing::info!(group = machine.group.id, index, from_bytes, to_bytes, pause_us, "the machine was shrunk");
         let host_id = machine.host.id();
-        let duration_ms = micros(begun.elapsed()) / 1_000;
+        let duration_ms = micros(started_at.elapsed()) / 1_000;
         Ok(ShrunkMachine { host_id, index, before: Some(before), after: Some(after), pause_us, duration_ms })
     };
     spawn_blocking(run).await.map_err(|error| Refusal::panicked("shrinking the machine", error))?
 }
 
-/// Replaces the database by a small copy. Returns their index, and the longest pause of the machine.
+/// Replaces the database by a compact copy. Returns the index that both had at that moment, and the longest pause of
+/// the machine.
 fn replace(
     machines: &Machines,
     machine: &Named,
@@ -91,14 +93,14 @@ fn replace(
             return Err(refused(TrialError::Stopped));
         }
         copy.catch_up(&trial, &*machine.log).map_err(refused)?;
-        let begun = Instant::now();
+        let paused_at = Instant::now();
         let paused = Handle::current().block_on(async { timeout(PAUSE_PATIENCE, group.files.pause()).await });
         group.status.check_sound()?;
         machine.check_not_halted()?;
         let Ok(Some(paused)) = paused else { continue };
         let replaced = copy.replace(&trial, &*machine.log);
         drop(paused);
-        longest = longest.max(begun.elapsed());
+        longest = longest.max(paused_at.elapsed());
         if let Some(replaced) = replaced.map_err(refused)? {
             return Ok((replaced.index, longest));
         }
@@ -119,8 +121,9 @@ fn refused(error: TrialError) -> Refusal {
     }
 }
 
+/// The sizes of a machine's database, kept states and snapshots on this host.
 fn files_of(machine: &Machine) -> MachineFiles {
-    let (database_bytes, kept_bytes) = file_bytes(&machine.reader);
+    let FileSizes { database_bytes, kept_bytes } = file_bytes(&machine.reader);
     let snapshots = machine.snapshots.list().unwrap_or_default();
     // Below feature level 12, the first file is a whole database, and the others are links to the kept states.
     let whole = snapshots.iter().filter(|info| info.database_bytes == 0).filter_map(|info| info.files.first());

@@ -15,7 +15,8 @@ use crate::machines::{Machine, Machines};
 /// Time in which a majority would answer, even after an election.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The replica of a machine on this host, be it a voter or not. A fence in its log does not matter: no majority can lift it.
+/// The replica of a machine on this host, be it a voter or not. A fence in its log does not matter: no majority can
+/// lift it.
 pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let host = &machines.shared().host;
     let record = host.directory.current().machine(name).cloned().ok_or_else(|| host.unknown_machine(name))?;

@@ -1,4 +1,5 @@
-//! Reads the databases, snapshots and kept states of all machines once a day, at a bounded rate, and has their damage repaired.
+//! The scrubber: reads the databases, snapshots and kept states of all machines once a day, at a bounded rate, and has
+//! their damage repaired.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -17,8 +18,10 @@ const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const FIRST_DELAY: Duration = Duration::from_secs(3600);
 /// Average rate, in bytes of a database per second.
 const RATE: u64 = 8 << 20;
-/// Chunks that are checked at a time: 64 MiB, or one of at most so many parts. Each part reads the states' lists again.
+/// Minimum number of chunks that are checked at a time: 64 MiB.
 const PART_CHUNKS_MIN: usize = 4_096;
+/// A large machine is checked in about so many parts and not more, because each part reads the states' lists of chunks
+/// again.
 const PARTS_MAX: usize = 32;
 
 /// Checks all machines that have stored states, as long as the host runs.
@@ -27,7 +30,7 @@ pub async fn keep_sound(machines: Arc<Machines>) {
     sleep(simulated.unwrap_or(FIRST_DELAY)).await;
     loop {
         let mut groups: Vec<u64> = machines.all().iter().map(|machine| machine.group.id).collect();
-        // So each has its turn, also on a host that restarts before a round ends.
+        // A random order gives each machine its chance, even on a host that always restarts before a round ends.
         groups.shuffle(&mut rand::rng());
         for machine in groups.into_iter().filter_map(|group| machines.of_group(group)) {
             check(machine, RATE).await;
@@ -38,20 +41,22 @@ pub async fn keep_sound(machines: Arc<Machines>) {
 
 /// Checks all of a machine, as long as it runs, at a rate in bytes per second.
 pub async fn check(machine: Arc<Machine>, rate: u64) {
+    // Between two parts only a weak reference is held, so that a long scrub does not keep a stopped machine alive.
     let running = Arc::downgrade(&machine);
     let mut part = 0..PART_CHUNKS_MIN;
     drop(machine);
     while !part.is_empty()
         && let Some(machine) = running.upgrade().filter(|it| it.group.status.now() == ReplicaStatus::Runs)
     {
-        let all = check_part(machine, part.clone()).await;
-        let read = part.end.min(all).saturating_sub(part.start) * CHUNK_BYTES;
-        sleep(Duration::from_secs_f64(read as f64 / rate.max(1) as f64)).await;
-        part = part.end..all.min(part.end + PART_CHUNKS_MIN.max(all / PARTS_MAX));
+        let chunk_count = check_part(machine, part.clone()).await;
+        let read_bytes = part.end.min(chunk_count).saturating_sub(part.start) * CHUNK_BYTES;
+        sleep(Duration::from_secs_f64(read_bytes as f64 / rate.max(1) as f64)).await;
+        part = part.end..chunk_count.min(part.end + PART_CHUNKS_MIN.max(chunk_count / PARTS_MAX));
     }
 }
 
-/// Checks some chunks of a machine. Returns how many it has; 0 if it has no stored state, or cannot be checked now.
+/// Checks some chunks of a machine. Returns the machine's total number of chunks; 0 if it has no stored state, or
+/// cannot be checked now.
 async fn check_part(machine: Arc<Machine>, chunks: Range<usize>) -> usize {
     let check = move || {
         let group = &machine.group;
@@ -59,7 +64,7 @@ async fn check_part(machine: Arc<Machine>, chunks: Range<usize>) -> usize {
         if group.snapshots.index() == 0 && store.disk_bytes() == 0 {
             return 0;
         }
-        // A crash may have left some.
+        // A crash may have left chunks that no state needs, so the snapshot task is asked to look for them.
         store.note_garbage();
         let stop = || machine.host.leading.is_stopping() || group.folder.is_closed();
         match group.folder.run(|| machine.snapshots.check(&machine.reader, chunks, &stop)) {

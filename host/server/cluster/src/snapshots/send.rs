@@ -28,9 +28,10 @@ const PARTS_WAITING_MAX: usize = 4;
 /// The stream of a file's parts.
 pub type Parts = ReceiverStream<Result<SnapshotChunk, Refusal>>;
 
-/// Sends the host `to` the file that it asks for: one of a machine's snapshot, or the directory's state or one of its modules.
-pub async fn file(machines: &Machines, to: NodeId, asked: SnapshotRequest) -> Result<Parts, Refusal> {
-    let SnapshotRequest { group, index, name, offset } = asked;
+/// Sends the host `to` the file that it asks for: one of a machine's snapshot, or the directory's state or one of its
+/// modules.
+pub async fn file(machines: &Machines, to: NodeId, request: SnapshotRequest) -> Result<Parts, Refusal> {
+    let SnapshotRequest { group, index, name, offset } = request;
     let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
     let replica = machines.replica(group).ok_or_else(missing)?;
     if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
@@ -44,15 +45,24 @@ pub async fn file(machines: &Machines, to: NodeId, asked: SnapshotRequest) -> Re
             blocking(move || Ok(Arc::new(Plain::open(&path)?) as Arc<dyn Image>)).await
         }
     };
-    // It is removed when there are newer snapshots.
+    // A snapshot is removed when there are newer ones, so it must not be offered any longer.
     let file = opened.map_err(|fault| {
         replica.group.snapshots.withdraw(index);
         Refusal::new(Cause::NoSuchTarget, "this host no longer has the snapshot").caused_by(fault)
     })?;
-    Ok(send((replica.group.clone(), index, to), (file, offset), machine.zip(Some(name)), machines.shared()))
+    let transfer = FileTransfer {
+        group: replica.group.clone(),
+        index,
+        to,
+        file,
+        offset,
+        snapshot_file: machine.map(|machine| SnapshotFile { machine, name }),
+    };
+    Ok(send(transfer, machines.shared()))
 }
 
-/// The file of a module that another host fetches. Checks it at first: damage must not spread.
+/// The path of a module's file that another host fetches. `None` if `name` is no digest. At the beginning of a
+/// transfer, checks the file, so that damage does not spread.
 async fn module(machines: &Machines, name: &str, offset: u64) -> Result<Option<PathBuf>, Refusal> {
     let Ok(digest) = name.parse() else { return Ok(None) };
     let files = machines.module_files().clone();
@@ -66,22 +76,39 @@ async fn module(machines: &Machines, name: &str, offset: u64) -> Result<Option<P
     Ok(Some(path))
 }
 
-/// Sends a file of a group's snapshot at `index`, from `offset` on. The snapshot stays until the other host has restored it.
-fn send(
-    (group, index, to): (Arc<GroupState>, Index, NodeId),
-    (file, offset): (Arc<dyn Image>, u64),
-    named: Option<(Arc<Machine>, String)>,
-    shared: &Shared,
-) -> Parts {
+/// One file that is being sent to another host.
+struct FileTransfer {
+    group: Arc<GroupState>,
+    /// The index of the snapshot that the file belongs to.
+    index: Index,
+    /// The host that receives the file.
+    to: NodeId,
+    file: Arc<dyn Image>,
+    /// The position in the file at which sending begins.
+    offset: u64,
+    /// `None` if the file is one of the directory's modules.
+    snapshot_file: Option<SnapshotFile>,
+}
+
+/// A file of a machine's snapshot, which is checked for damage after it was sent.
+struct SnapshotFile {
+    machine: Arc<Machine>,
+    name: String,
+}
+
+/// Starts a task that sends a file at a limited rate, and returns the stream of its parts. The snapshot stays until the
+/// other host has restored it.
+fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
+    let FileTransfer { group, index, to, file, offset, snapshot_file } = transfer;
     group.snapshots.sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let moves = shared.moves.clone();
     let rate = shared.host.settings.snapshots.send_rate_max;
     tokio::spawn(async move {
-        let begun = Instant::now();
-        let mut sent = 0_u64;
+        let started_at = Instant::now();
+        let mut sent_bytes = 0_u64;
         loop {
-            let part = match read(file.clone(), offset.saturating_add(sent)).await {
+            let part = match read(file.clone(), offset.saturating_add(sent_bytes)).await {
                 Ok(part) if part.is_empty() => break,
                 Ok(part) => part,
                 Err(error) => {
@@ -92,7 +119,8 @@ fn send(
                     break;
                 }
             };
-            sent += part.len() as u64;
+            sent_bytes += part.len() as u64;
+            // The first copy for a replica that is being moved also counts against the rate of moves.
             if let Some(pace) = moves.pace()
                 && group.change.paced().is_some()
                 && !group.members().voters.contains(&to)
@@ -104,10 +132,11 @@ fn send(
             if parts.send(Ok(SnapshotChunk { data: part })).await.is_err() {
                 return;
             }
-            tokio::time::sleep_until(begun + Duration::from_secs_f64(sent as f64 / rate.max(1) as f64)).await;
+            tokio::time::sleep_until(started_at + Duration::from_secs_f64(sent_bytes as f64 / rate.max(1) as f64))
+                .await;
         }
         drop((file, parts));
-        if let Some((machine, name)) = named {
+        if let Some(SnapshotFile { machine, name }) = snapshot_file {
             repair(machine, index, &name).await;
         }
     });
@@ -124,19 +153,19 @@ fn send_bytes(bytes: &Bytes) -> Parts {
     ReceiverStream::new(queue)
 }
 
-/// Mends or withdraws a snapshot, if the file that was sent is damaged. The receiver refuses it, and would get the same bytes again and
-/// again.
+/// Mends or withdraws a snapshot, if the file that was sent is damaged. The receiver refuses it, and would get the same
+/// bytes again and again.
 async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
     static TURN: Mutex<()> = Mutex::const_new(());
-    let _turn = TURN.lock().await;
+    let _repairing = TURN.lock().await;
     let group = machine.group.clone();
     let folder = machine.snapshots.clone();
     let mut info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
     info.iter_mut().for_each(|info| info.files.retain(|file| file.name == name));
     // It may have been removed since it was sent.
     let is_damaged = move |info| folder.taken_at(index).is_some() && !folder.can_be_opened(&info);
-    let own = group.clone();
-    if blocking(move || own.folder.run(|| Ok(info.is_some_and(is_damaged)))).await.unwrap_or(false) {
+    let own_group = group.clone();
+    if blocking(move || own_group.folder.run(|| Ok(info.is_some_and(is_damaged)))).await.unwrap_or(false) {
         tracing::error!(group = group.id, index, "a snapshot is damaged: a new one is taken");
         group.snapshots.withdraw(index);
     }

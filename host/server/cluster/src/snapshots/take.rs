@@ -1,6 +1,6 @@
-//! Takes snapshots of the machines, one at a time, and compacts their logs behind them. Two snapshots of each machine are
-//! kept. The log begins after the older one, so that a follower that is a little behind needs no snapshot, and a rehearsal
-//! can begin there. It begins earlier while its archive lacks entries.
+//! Takes snapshots of the machines, one at a time, and compacts their logs behind them. Two snapshots of each machine
+//! are kept. The log begins after the older one, so that a follower that is a little behind needs no snapshot, and a
+//! rehearsal can begin there. It begins earlier while its archive lacks entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before another attempt to take a snapshot that could not be taken.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// How long to wait until a machine has made its state durable. After that, the log is compacted with the next snapshot.
+/// How long to wait until a machine has made its state durable. After that, the log is compacted with the next
+/// snapshot.
 const SAVE_PATIENCE: Duration = Duration::from_secs(5);
 /// Interval at which to look whether it has.
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,17 +46,21 @@ const LOG_DATA_BYTES: u64 = 256 << 20;
 const CHANGED_BYTES_MAX: u64 = 5 * ENTRIES_DATA_BYTES;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
-/// The most snapshots in one pass that only release modules. A rollout makes those of all machines due together, and long logs
-/// must not wait for them.
+/// The most snapshots in one pass that only release modules. A rollout makes those of all machines due together, and
+/// long logs must not wait for them.
 const RELEASING_MAX: usize = 8;
 /// Interval at which the files of abandoned transfers are looked for.
 const CLEARING_INTERVAL: Duration = Duration::from_secs(600);
-/// How long the data that a rebuild has replaced stays for an operator to examine, if the disk has space and no snapshot is due.
+/// How long the data that a rebuild has replaced stays for an operator to examine, if the disk has space and no
+/// snapshot is due.
 const REPLACED_DATA_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
-/// Takes snapshots when they are due, as long as the host runs.
+/// Takes snapshots when they are due, and compacts the logs behind them, as long as the host runs. Also frees the space
+/// of old states.
 pub async fn keep_logs_short(machines: Arc<Machines>) {
-    let mut failed = BTreeMap::<u64, Instant>::new();
+    // By group: when its last attempt has failed. It gets no other before `RETRY_PAUSE` has passed.
+    let mut failed_at = BTreeMap::<u64, Instant>::new();
+    // By group: the replica whose newest stored snapshot has been published.
     let mut published = BTreeMap::new();
     let mut cleared_at = Instant::now();
     // The groups that may have data which a rebuild has replaced. A rebuild always starts its machine again.
@@ -66,14 +71,15 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             clear_abandoned_transfers(&machines).await;
             cleared_at = Instant::now();
         }
-        failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
-        let mut releasing = 0;
+        failed_at.retain(|_, at| at.elapsed() < RETRY_PAUSE);
+        let mut releasing_count = 0;
         for machine in machines.all() {
             let group = machine.group.id;
-            // A machine may have stopped and started since.
-            let started = Arc::downgrade(&machine.group);
-            let before: Option<Weak<GroupState>> = published.insert(group, started.clone());
-            let has_started = !before.is_some_and(|before| before.ptr_eq(&started));
+            // The machine may have stopped and started since the last pass. The new replica has not published its
+            // snapshot yet.
+            let this_replica = Arc::downgrade(&machine.group);
+            let previous_replica: Option<Weak<GroupState>> = published.insert(group, this_replica.clone());
+            let has_started = !previous_replica.is_some_and(|previous_replica| previous_replica.ptr_eq(&this_replica));
             if has_started
                 && let Err(error) = publish_newest(&machine).await
                 && !machine.group.folder.is_closed()
@@ -84,12 +90,12 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             let store = machine.snapshots.store();
             if store.has_garbage()
                 && !store.is_busy()
-                && !failed.contains_key(&group)
+                && !failed_at.contains_key(&group)
                 && let Err(error) = sweep(&machine).await
                 && !machine.group.folder.is_closed()
             {
                 tracing::warn!(group, error = %chain(&error), "the space of old states cannot be freed");
-                failed.insert(group, Instant::now());
+                failed_at.insert(group, Instant::now());
             }
             let mut frees_replaced_data = false;
             if has_started || rebuilt.contains(&group) {
@@ -103,38 +109,43 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                     }
                 }
             }
-            let forgets = machine.group.snapshots.takes_forget();
-            let is_pressing = forgets || frees_replaced_data || is_due(&machines, &machine);
-            let releases = !is_pressing && releasing < RELEASING_MAX && releases_modules(&machine);
-            if !(is_pressing || releases) || failed.contains_key(&group) {
+            // A snapshot has one of four reasons: an operator has removed modules that the log still needs, the data
+            // from before a rebuild can go, the log is long, or activations have pruned many modules. Only the last
+            // reason can wait.
+            let must_forget_modules = machine.group.snapshots.takes_forget();
+            let is_pressing = must_forget_modules || frees_replaced_data || is_due(&machines, &machine);
+            let only_releases_modules = !is_pressing && releasing_count < RELEASING_MAX && releases_modules(&machine);
+            if !(is_pressing || only_releases_modules) || failed_at.contains_key(&group) {
                 continue;
             }
-            releasing += usize::from(releases);
-            let _turn = machines.snapshot_turn().await;
-            // A client may have asked for one meanwhile.
-            let taken = match forgets {
-                true => forget_modules(&machines, &machine).await,
-                false if frees_replaced_data || is_due(&machines, &machine) || releases_modules(&machine) => {
-                    take_and_compact(&machines, &machine).await.map(drop)
-                }
-                false => Ok(()),
+            releasing_count += usize::from(only_releases_modules);
+            let _snapshot_lock = machines.snapshot_turn().await;
+            let taken = if must_forget_modules {
+                forget_modules(&machines, &machine).await
+            } else if frees_replaced_data || is_due(&machines, &machine) || releases_modules(&machine) {
+                take_and_compact(&machines, &machine).await.map(drop)
+            } else {
+                // While this task waited for the lock, a client has had a snapshot taken.
+                Ok(())
             };
             if let Err(error) = taken
                 && !machine.group.folder.is_closed()
             {
                 tracing::warn!(group, error = %chain(&error), "no snapshot could be taken: the log keeps growing");
-                failed.insert(group, Instant::now());
+                failed_at.insert(group, Instant::now());
             }
         }
     }
 }
 
+/// How long ago a rebuild has replaced the machine's data. `None` if no such data is kept, or if the folder cannot be
+/// read.
 async fn age_of_replaced_data(machine: &Machine) -> Option<Duration> {
     in_folder(machine, |folder| Ok(folder.age_of_replaced_data())).await.ok().flatten()
 }
 
-/// Whether a snapshot is to be taken only because it removes the data that a rebuild has replaced so long ago. The rebuild has
-/// succeeded when the replica has applied all that its leader has committed.
+/// Whether a snapshot is to be taken only because it removes the data that a rebuild has replaced so long ago. The
+/// rebuild has succeeded when the replica has applied all that its leader has committed.
 fn is_replaced_data_due(machine: &Machine, age: Duration) -> bool {
     let group = &machine.group;
     let has_caught_up = group.status.now() == ReplicaStatus::Runs
@@ -143,6 +154,7 @@ fn is_replaced_data_due(machine: &Machine, age: Duration) -> bool {
     has_caught_up && (age >= REPLACED_DATA_KEPT || machine.host.space.level() >= Level::Low)
 }
 
+/// Removes the partial files of snapshots whose transfer to this host was abandoned.
 async fn clear_abandoned_transfers(machines: &Machines) {
     for machine in machines.all() {
         if let Err(error) = in_folder(&machine, SnapshotFolder::clear_abandoned_incoming).await
@@ -153,21 +165,22 @@ async fn clear_abandoned_transfers(machines: &Machines) {
     }
 }
 
-/// Takes a snapshot of a machine now. Returns it, and whether it existed, because no entry has come since.
+/// Takes a snapshot of a machine now, unless the newest one is at the applied index already. Returns the snapshot, and
+/// `true` if it is that existing one.
 ///
 /// # Errors
 ///
 /// If the machine's state must not be used, or the snapshot cannot be taken.
 pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
-    let turn = machines.snapshot_turn().await;
+    let snapshot_lock = machines.snapshot_turn().await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
-    // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
+    // Spawned, so that a client that disconnects cannot release the lock while the snapshot is still being written.
     let taking = tokio::spawn(async move {
-        let _turn = turn;
+        let _snapshot_lock = snapshot_lock;
         let newest = in_folder(&machine, SnapshotFolder::list).await?.pop();
         if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index())
-            // Only a new snapshot removes that.
+            // Data from before a rebuild is removed only by a new snapshot.
             && age_of_replaced_data(&machine).await.is_none()
         {
             return Ok(Some((info, true)));
@@ -188,8 +201,8 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
     taken.ok_or_else(|| Refusal::new(Cause::ReadFailed, changing))
 }
 
-/// Compacts the log up to a snapshot that is newer than the removal of modules, so that the machine no longer needs them. Gives up
-/// the older snapshot.
+/// Compacts the log up to a snapshot that is newer than the removal of modules, so that the machine no longer needs
+/// them. Gives up the older snapshot.
 async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(), MachineFault> {
     if machine.group.status.now() == ReplicaStatus::Runs
         && (machine.group.snapshots.index() >= machine.reader.modules_removed()
@@ -200,7 +213,7 @@ async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(
     Ok(())
 }
 
-/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must have the turn for
+/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must hold the lock on
 /// snapshots. Returns false if that was not possible at this moment.
 ///
 /// # Errors
@@ -253,10 +266,14 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
     Ok(())
 }
 
+/// Whether activations have pruned so many modules that a snapshot is worth taking, after which the log no longer needs
+/// them.
 fn releases_modules(machine: &Machine) -> bool {
     machine.group.status.now() == ReplicaStatus::Runs && unneeded::is_snapshot_due(machine)
 }
 
+/// Whether a machine needs a snapshot: one is wanted for another host, the log lacks the entries after the newest one,
+/// or the log has grown long since.
 fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let host = &machine.host;
     let group = &machine.group;
@@ -288,17 +305,22 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
 }
 
-/// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and the size of
-/// those that were `applied` since.
+/// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and
+/// the size of those that were `applied` since.
 fn earlier_bytes(entries: u64, applied: u64, applied_bytes: u64) -> u64 {
     /// With fewer entries, a single large one would decide the estimate.
     const SAMPLE_MIN: u64 = 100;
     entries.saturating_sub(applied).saturating_mul(applied_bytes / applied.max(SAMPLE_MIN))
 }
 
-/// Whether a snapshot that reads `data_bytes` is due after so many `entries` and `bytes` of them. The later it is taken, the more
-/// writes share the cost of a chunk.
+/// Whether a snapshot is due after so many `entries`, with so many `bytes`, if it would have to read `data_bytes` of
+/// changed data.
+///
+/// Each limit of the settings holds up to a certain amount of changed data, and grows in proportion beyond it. For
+/// example, with twice [`ENTRIES_DATA_BYTES`], twice `snapshots.entries` are allowed. The later a snapshot is taken,
+/// the more writes share the cost of a chunk.
 fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes: u64) -> bool {
+    // `value >= limit * max(data_bytes / up_to, 1)`, without a division.
     let reaches = |value: u64, limit: u64, up_to: u64| {
         u128::from(value) * u128::from(up_to) >= u128::from(limit) * u128::from(data_bytes.max(up_to))
     };
@@ -314,15 +336,16 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
 async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
     let reader = machine.reader.clone();
     let group = machine.group.clone();
-    let left = machine.host.left_by_copies();
+    let reserve_bytes = machine.host.left_by_copies();
     let applied_bytes = machine.group.positions.applied_bytes.get();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let taken = in_folder(machine, move |folder| {
-        // Another host may have needed one until now, and the disk may have no space for another.
+        // Older snapshots go first. Another host may have needed one until now, and the disk may have no room for a
+        // further one.
         let bytes = reader.changed_bytes().unwrap_or(database_bytes);
-        let kept = if folder.check_space(bytes, left).is_ok() { KEPT } else { 1 };
+        let kept = if folder.check_space(bytes, reserve_bytes).is_ok() { KEPT } else { 1 };
         keep_newest(folder, &group, kept)?;
-        folder.take(&reader, left)
+        folder.take(&reader, reserve_bytes)
     });
     let taken = match taken.await {
         Err(fault) if fault.kind == FaultKind::Damaged => match machine.replica.transfers.runs_elsewhere().await {
@@ -330,7 +353,7 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
             // If only a kept state is damaged, the machine is better off without it than without its data.
             Some(false) => {
                 let reader = machine.reader.clone();
-                in_folder(machine, move |folder| folder.take_undamaged(&reader, left)).await
+                in_folder(machine, move |folder| folder.take_undamaged(&reader, reserve_bytes)).await
             }
             // This host may only be cut off from sound replicas. Its log does not grow meanwhile.
             None => Ok(None),
@@ -338,9 +361,13 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
         taken => taken,
     };
     let Some(info) = taken? else { return Ok(None) };
-    // There is none if the group's members have changed since.
+    // The node has no metadata for the index if the group's members have changed since.
     let meta = machine.node.snapshot_meta(info.index).await;
-    let Some(meta) = meta.filter(|_| !machine.group.status.has_unusable_data()) else {
+    let usable_meta = match meta {
+        Some(meta) if !machine.group.status.has_unusable_data() => Some(meta),
+        _ => None,
+    };
+    let Some(meta) = usable_meta else {
         return in_folder(machine, move |folder| folder.remove(info.index)).await.map(|()| None);
     };
     let info = SnapshotInfo {
@@ -351,7 +378,7 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
     };
     let info = in_folder(machine, move |folder| folder.complete(&info).map(|()| info)).await?;
     let bytes = bytes_of(&info);
-    let milliseconds = begun.elapsed().as_millis();
+    let milliseconds = started_at.elapsed().as_millis();
     tracing::info!(group = machine.group.id, index = info.index, bytes, milliseconds, "a snapshot was taken");
     machine.group.snapshots.publish(snapshot_of(&info), applied_bytes);
     Ok(Some(info))
@@ -366,9 +393,9 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
     let group = &machine.group;
     // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
     // busy one is far enough already, and its writes do not have to wait for a sync.
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while group.positions.durable.get() < through {
-        if begun.elapsed() > SAVE_PATIENCE || group.folder.is_closed() {
+        if started_at.elapsed() > SAVE_PATIENCE || group.folder.is_closed() {
             return Ok(());
         }
         group.files.ask_to_save();
@@ -379,7 +406,8 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
     Ok(())
 }
 
-/// Removes the entries that snapshots have replaced, unless they can wait for an archive that lacks them.
+/// Carries out a waiting compaction of the log, as far as features such as the archive of backups no longer need its
+/// entries.
 fn compact_archived(machines: &Machines, machine: &Machine) {
     let host = &machine.host;
     let group = &machine.group;
@@ -388,8 +416,11 @@ fn compact_archived(machines: &Machines, machine: &Machine) {
         return;
     }
     let needed_after = machines.features().iter().filter_map(|feature| feature.needs_log_after(machine)).min();
-    let Some(through) = compactions.take(needed_after.filter(|_| host.space.level() < Level::Low)) else { return };
-    // A machine may be ahead of its node, whose entries there may still be replaced.
+    // On a disk that is getting full, the compaction does not wait for them.
+    let held_after = if host.space.level() < Level::Low { needed_after } else { None };
+    let Some(through) = compactions.take(held_after) else { return };
+    // The machine may have applied entries that this host's node does not know to be committed yet. The node may still
+    // replace its own entries at those indexes, so the compaction waits.
     if through > group.positions.commit.get() {
         compactions.ask(through);
         return;
@@ -404,13 +435,17 @@ fn compact_archived(machines: &Machines, machine: &Machine) {
     }
 }
 
-/// Removes all but the `kept` newest snapshots, and those that other hosts need. Returns the index up to which the log is no
-/// longer needed, if there are enough snapshots.
+/// Removes the snapshots that are neither among the `kept` newest nor needed by other hosts. Returns the index up to
+/// which the log is no longer needed. If there are fewer than `kept` snapshots, removes nothing, and returns `None`.
 fn keep_newest(folder: &SnapshotFolder, group: &GroupState, kept: usize) -> Result<Option<Index>, MachineFault> {
     let newest: Vec<Index> = folder.list()?.iter().rev().take(kept).map(|info| info.index).collect();
     let Some(&oldest) = newest.get(kept - 1) else { return Ok(None) };
     // Only the leader's log brings a host up to date after it has restored a snapshot.
-    let (needed, spared) = group.snapshots.needed(oldest, |to| group.progress(to).filter(|_| group.leads()));
+    let progress_as_leader = |to| {
+        let progress = group.progress(to)?;
+        group.leads().then_some(progress)
+    };
+    let (needed, spared) = group.snapshots.needed(oldest, progress_as_leader);
     folder.keep_only(&[newest, needed].concat())?;
     Ok(Some(spared))
 }

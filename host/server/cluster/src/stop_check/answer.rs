@@ -1,4 +1,5 @@
-//! Puts an assessment into words. The answer has one line for each host and shortcoming, however many machines there are.
+//! Puts an assessment into words. The answer has one line for each host and shortcoming, however many machines there
+//! are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +47,7 @@ pub fn of(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
     StopCheck { may_stop: obstacles.is_empty(), obstacles, notes }
 }
 
+/// One line for each host and shortcoming, with the groups that it concerns.
 fn describe_shortcomings<'a>(groups: impl Iterator<Item = &'a WeakGroup>) -> Vec<String> {
     let mut names = BTreeMap::<(NodeId, Shortcoming), Vec<&str>>::new();
     for group in groups {

@@ -1,4 +1,5 @@
-//! Decides from the hosts' reports which voters can be relied on, and which hosts a group cannot do without. Has no I/O.
+//! Decides from the hosts' reports which voters can be relied on, and which hosts a group cannot do without. Has no
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,8 +66,9 @@ pub struct HostReport {
 /// The reports of the hosts that answer.
 pub type Reports = BTreeMap<NodeId, HostReport>;
 
-/// Lets each replica that is in an election keep the leader of its `earlier` report. Among thousands of groups, some are almost
-/// always transferring their leadership, so it suffices that a replica has heard from a leader once during a check.
+/// Lets each replica that is in an election keep the leader of its `earlier` report. Among thousands of groups, some
+/// are almost always transferring their leadership, so it suffices that a replica has heard from a leader once during a
+/// check.
 pub fn remember_leaders(reports: &mut Reports, earlier: &Reports) {
     for (id, host) in reports {
         for replica in host.replicas.values_mut().filter(|replica| replica.leader == 0) {
@@ -167,15 +169,18 @@ impl Assessment {
     }
 }
 
-/// Returns `None` if the group has enough voters, and can rely on all of them.
+/// Assesses one group, whose voters must have reached the index `target`. Returns `None` if the group has enough
+/// voters, and can rely on all of them.
 fn assess_group(record: &MachineRecord, reports: &Reports, target: Index) -> Option<WeakGroup> {
     let replica_on = |id: &NodeId| reports.get(id)?.replicas.get(&record.group);
     let informed = reports.keys().filter_map(|id| Some((*id, replica_on(id)?)));
+    // The members are taken from the replica that knows best: the one with the highest term, preferably the leader.
     let best_informed = informed
         .filter(|(_, replica)| !replica.voters.is_empty())
         .max_by_key(|(id, replica)| (replica.term, replica.leader == *id, replica.applied_index))
         .map(|(_, replica)| replica);
-    // While replicas move, the group needs majorities of its present voters, of the outgoing ones, and soon of the wanted ones.
+    // While replicas move, the group needs majorities of its present voters, of the outgoing ones, and soon of the
+    // wanted ones.
     let mut configurations = vec![&record.voters];
     if let Some(replica) = best_informed {
         configurations.extend([&replica.voters, &replica.voters_outgoing]);
@@ -227,6 +232,8 @@ fn link(one: NodeId, other: NodeId) -> Link {
     (one.min(other), one.max(other))
 }
 
+/// Why the replica of `group` on a host that has answered cannot be relied on; `None` if it can. `has_vote` says
+/// whether the group counts that host as a voter already.
 fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target: Index) -> Option<Shortcoming> {
     if host.detail == Detail::Nothing {
         return None;
@@ -248,8 +255,10 @@ fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target:
     }
 }
 
-/// The voters without which no reliable voter could be elected. A voter is left out if all others are reliable and connected: then
-/// its group has fewer than three voters, and waiting would not help.
+/// The voters that must not stop, because no reliable voter could be elected without them.
+///
+/// A voter is left out if all others are reliable and connected. Its group then has fewer than three voters, and would
+/// pause however long the operator waited.
 fn needed_for_majority(voters: &[NodeId], group: &WeakGroup) -> Vec<NodeId> {
     let is_needed = |leaving: &NodeId| {
         let reliable_others = || voters.iter().filter(|id| *id != leaving && !group.shortcomings.contains_key(id));

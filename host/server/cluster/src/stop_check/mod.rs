@@ -1,5 +1,6 @@
-//! Answers whether a host may stop now, for all machines and the directory. `/readyz?may_stop` and `telegraft status --may-stop`
-//! show the answer, and a host that has just started uses the same assessment for its readiness.
+//! Answers whether a host may stop now, for all machines and the directory. `/readyz?may_stop` and
+//! `telegraft status --may-stop` show the answer, and a host that has just started uses the same assessment for its
+//! readiness.
 //!
 //! | file | owns |
 //! |---|---|
@@ -8,8 +9,8 @@
 //! | `answer` | the answer in words |
 //! | `startup` | when a host that has started becomes ready |
 //!
-//! The check reserves nothing: two callers may both be told that a host may stop. It costs one linearizable read of the directory
-//! and a few calls of each host, and wakes no machine.
+//! The check reserves nothing: two callers may both be told that a host may stop. It costs one linearizable read of the
+//! directory and a few calls of each host, and wakes no machine.
 
 mod answer;
 mod assessment;
@@ -31,8 +32,8 @@ use crate::machines::Machines;
 
 /// Time limit for confirming that this host knows all machines.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pauses after which the hosts are asked again while a voter lags. The voters of a busy machine always lack its newest
-/// entries, so they only have to reach what was committed when the check began.
+/// The pauses after which the hosts are asked again while a voter lags. The voters of a busy machine always lack its
+/// newest entries, so they only have to reach what was committed when the check began.
 const CATCH_UP_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(400), Duration::from_secs(1)];
 
 /// Whether the host `leaving` may stop now. Without an id, the answer holds for any one host.

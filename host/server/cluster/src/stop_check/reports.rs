@@ -36,6 +36,7 @@ pub async fn own(machines: &Arc<Machines>) -> Option<ReplicasReply> {
     reply.await.ok()
 }
 
+/// The report about one running replica on this host.
 fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
     let activity = match group.status.now() {
         ReplicaStatus::Runs => Activity::Runs,
@@ -73,8 +74,8 @@ pub(super) async fn collect(machines: &Arc<Machines>, directory: &State) -> Repo
         Some((id, report))
     };
     let connected = directory.present().map(|record| record.id).filter(|id| !host.is_down(*id));
-    let asked: Vec<_> = connected.map(ask).collect();
-    futures::future::join_all(asked).await.into_iter().flatten().collect()
+    let calls: Vec<_> = connected.map(ask).collect();
+    futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Why none of a host's replicas can be relied on.

@@ -1,8 +1,10 @@
-//! Decides when a host that has started becomes ready: first for load balancers, and then for the next step of a rolling restart.
+//! Decides when a host that has started becomes ready: first for load balancers, and then for the next step of a
+//! rolling restart.
 //!
-//! Kubernetes has one signal for both purposes, a pod's readiness. If that signal were the answer of the whole check, one dead host
-//! or broken machine would take all pods out of the service. So a host waits only once, and only for what it can contribute: for
-//! its own replicas of machines that work elsewhere, and for changes of the engine in which it takes part.
+//! Kubernetes has one signal for both purposes, a pod's readiness. If that signal were the answer of the whole check,
+//! one dead host or broken machine would take all pods out of the service. So a host waits only once, and only for what
+//! it can contribute: for its own replicas of machines that work elsewhere, and for changes of the engine in which it
+//! takes part.
 
 use std::{
     collections::BTreeMap,
@@ -20,11 +22,12 @@ use super::{
 };
 use crate::machines::{Machines, startup::Startup};
 
-/// The pauses between two looks, in a host with few machines.
+/// The first pause between two checks, on a host with few machines. It doubles up to [`PAUSE_MAX`].
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
+/// The longest pause between two checks, on a host with few machines.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Time without progress after which a host takes requests although some of its replicas lag. One replica that never catches up
-/// must not keep the host from serving all other machines.
+/// Time without progress after which a host takes requests although some of its replicas lag. One replica that never
+/// catches up must not keep the host from serving all other machines.
 const PROGRESS_PATIENCE: Duration = Duration::from_secs(60);
 
 /// What a host waits for.
@@ -40,13 +43,13 @@ pub async fn advance(machines: Arc<Machines>) {
     let mut is_serving = false;
     let mut unable_before = usize::MAX;
     let mut progressed_at = Instant::now();
-    while let Some(wait) = find_wait(&machines).await {
-        if wait.unable_replicas < unable_before {
+    while let Some(obstacle) = find_wait(&machines).await {
+        if obstacle.unable_replicas < unable_before {
             progressed_at = Instant::now();
         }
-        unable_before = wait.unable_replicas;
-        is_serving |= wait.unable_replicas == 0 || progressed_at.elapsed() > PROGRESS_PATIENCE;
-        let stage = if is_serving { Startup::CatchingUp(wait.reason) } else { Startup::Starting(wait.reason) };
+        unable_before = obstacle.unable_replicas;
+        is_serving |= obstacle.unable_replicas == 0 || progressed_at.elapsed() > PROGRESS_PATIENCE;
+        let stage = if is_serving { Startup::CatchingUp(obstacle.reason) } else { Startup::Starting(obstacle.reason) };
         if *machines.startup.borrow() != stage {
             machines.startup.send_replace(stage);
         }
@@ -66,6 +69,7 @@ pub async fn until_done(machines: &Machines, deadline: Instant) -> Result<(), St
     }
 }
 
+/// What this host still waits for after its start; `None` if it has caught up.
 async fn find_wait(machines: &Arc<Machines>) -> Option<Wait> {
     let own_id = machines.shared().host.id();
     let directory = machines.shared().host.directory.current();
@@ -87,6 +91,8 @@ async fn find_wait(machines: &Arc<Machines>) -> Option<Wait> {
     }
 }
 
+/// What the host `own_id` must wait for according to an assessment: its own replicas of machines that work on other
+/// hosts, and changes of the engine in its groups. `None` if there is nothing.
 fn wait_of(own_id: NodeId, assessment: &Assessment) -> Option<Wait> {
     let mut names = BTreeMap::<(NodeId, Shortcoming), Vec<&str>>::new();
     let mut unable_replicas = 0;
@@ -108,8 +114,8 @@ fn wait_of(own_id: NodeId, assessment: &Assessment) -> Option<Wait> {
             }
         }
     }
-    // After a start of all hosts, each may have another broken replica. One of them must become ready nevertheless. That lets no
-    // other host stop, since the others stay unready.
+    // After a start of all hosts, each may have another broken replica. One of them must become ready nevertheless.
+    // That lets no other host stop, since the others stay unready.
     if unable_replicas == 0 && assessment.settled_hosts.is_empty() {
         return None;
     }
