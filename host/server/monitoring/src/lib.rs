@@ -1,5 +1,5 @@
-//! What a host tells operators and their tools (docs/operating/monitoring.md). Features add to it through their trait, so this
-//! crate knows none of them.
+//! What a host tells operators and their tools (docs/operating/monitoring.md). Features add to it through their trait,
+//! so this crate knows none of them.
 //!
 //! | module | owns |
 //! |---|---|

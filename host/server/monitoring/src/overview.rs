@@ -55,9 +55,10 @@ impl Overview {
     pub fn of(machines: &Machines, shown_max: usize) -> Self {
         let main = machines.main_group();
         let failed = machines.all_failed().len() as u64;
-        let mut all = Self { failed, ..Self::default() };
+        let mut overview = Self { failed, ..Self::default() };
         let mut ranked = Vec::new();
-        all.contradicted = machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
+        overview.contradicted =
+            machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
         for machine in machines.all() {
             let group = &machine.group;
             let is_open = group.files.are_open();
@@ -65,29 +66,34 @@ impl Overview {
             let not_ready = group.failed_check(&machine.host).is_some();
             let (bytes, bytes_max) = machine.database_usage();
             let usage = if bytes_max == 0 { 0.0 } else { bytes as f64 / bytes_max as f64 };
-            all.running += 1;
-            all.open += u64::from(is_open);
-            all.leading += u64::from(group.leads());
-            all.quiescent += u64::from(group.is_quiescent());
-            all.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
-            all.halted += u64::from(group.status.now().needs_repair());
-            all.not_ready += u64::from(not_ready);
-            all.apply_lag_max = all.apply_lag_max.max(lag);
-            all.database_usage_max = all.database_usage_max.max(usage);
+            overview.running += 1;
+            overview.open += u64::from(is_open);
+            overview.leading += u64::from(group.leads());
+            overview.quiescent += u64::from(group.is_quiescent());
+            overview.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
+            overview.halted += u64::from(group.status.now().needs_repair());
+            overview.not_ready += u64::from(not_ready);
+            overview.apply_lag_max = overview.apply_lag_max.max(lag);
+            overview.database_usage_max = overview.database_usage_max.max(usage);
             let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
             let has_problem = not_ready
                 || usage > USAGE_NOTABLE
                 || has_warning
                 || !machines.problems(Subject::Machine(&machine)).all().is_empty();
-            if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
-                ranked.push((rank, machine));
+            // The lower its rank, the sooner a machine is shown. An idle one without a problem is never shown.
+            if Some(group.id) == main {
+                ranked.push((0, machine));
+            } else if has_problem {
+                ranked.push((1, machine));
+            } else if is_open || lag > 0 {
+                ranked.push((2, machine));
             }
         }
         // The sort is stable, so the same machines are shown each time.
         ranked.sort_by_key(|(rank, _)| *rank);
-        all.not_shown = ranked.len().saturating_sub(shown_max) as u64;
-        all.shown = ranked.into_iter().take(shown_max).map(|(_, machine)| machine).collect();
-        all
+        overview.not_shown = ranked.len().saturating_sub(shown_max) as u64;
+        overview.shown = ranked.into_iter().take(shown_max).map(|(_, machine)| machine).collect();
+        overview
     }
 }
 

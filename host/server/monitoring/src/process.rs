@@ -1,5 +1,5 @@
-//! What the operating system knows of this process, under the names that Prometheus' client libraries use. What a system
-//! without `/proc` does not tell is left out.
+//! What the operating system knows of this process, under the names that Prometheus' client libraries use. What a
+//! system without `/proc` does not tell is left out.
 
 use std::{
     fs,

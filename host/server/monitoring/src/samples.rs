@@ -36,11 +36,19 @@ struct Counters {
     at: Instant,
     /// The cumulative buckets of writes, reads, syncs of the log, and applied batches.
     histograms: [Vec<u64>; 4],
-    /// Those of the methods of modules, each with the number of its failures.
-    methods: BTreeMap<String, (Vec<u64>, u64)>,
+    /// The counters of the modules' methods, by name.
+    methods: BTreeMap<String, MethodCounters>,
     failed: u64,
     elections: u64,
     cpu_us: u64,
+}
+
+/// The counters of one method at one moment.
+struct MethodCounters {
+    /// The cumulative buckets of its calls' durations.
+    histogram: Vec<u64>,
+    /// Number of its calls that have ended with another status than OK.
+    failed: u64,
 }
 
 impl Counters {
@@ -52,8 +60,10 @@ impl Counters {
             methods: OF_MODULES
                 .all()
                 .iter()
-                .map(|one| {
-                    (one.name.clone(), (cumulative(&one.time), one.handled.iter().skip(1).map(Counter::get).sum()))
+                .map(|method| {
+                    let histogram = cumulative(&method.time);
+                    let failed = method.handled.iter().skip(1).map(Counter::get).sum();
+                    (method.name.clone(), MethodCounters { histogram, failed })
                 })
                 .collect(),
             failed: METERS.calls_failed(),
@@ -62,13 +72,15 @@ impl Counters {
         }
     }
 
+    /// The samples of the methods that were called the most between `before` and these counters.
     fn methods_since(&self, before: &Self) -> Vec<MethodSample> {
-        let sample = |(name, (histogram, failed)): (&String, &(Vec<u64>, u64))| {
-            let (was, had_failed) = before.methods.get(name).cloned().unwrap_or((vec![0; histogram.len()], 0));
+        let sample = |(name, now): (&String, &MethodCounters)| {
+            let never_called = MethodCounters { histogram: vec![0; now.histogram.len()], failed: 0 };
+            let earlier = before.methods.get(name).unwrap_or(&never_called);
             MethodSample {
                 name: name.clone(),
-                calls: Some(durations(&was, histogram)),
-                failed: failed.saturating_sub(had_failed),
+                calls: Some(durations(&earlier.histogram, &now.histogram)),
+                failed: now.failed.saturating_sub(earlier.failed),
             }
         };
         let count = |sample: &MethodSample| sample.calls.map_or(0, |calls| calls.count);
@@ -122,11 +134,13 @@ fn cumulative(histogram: &Histogram) -> Vec<u64> {
     counts.get_bucket().iter().map(|bucket| bucket.cumulative_count()).chain([counts.get_sample_count()]).collect()
 }
 
-/// The durations between two readings of a histogram. Those of one bucket are taken to be spread evenly over it.
+/// The number and the percentiles of the durations between two readings of a histogram. The durations within one bucket
+/// are taken to be spread evenly over it.
 fn durations(before: &[u64], now: &[u64]) -> Durations {
     let cumulative: Vec<u64> = now.iter().zip(before).map(|(now, before)| now.saturating_sub(*before)).collect();
     let count = cumulative.last().copied().unwrap_or_default();
     let percentile = |percent: u64| {
+        // All counts are multiplied by 100, so that the rank is a whole number.
         let rank = count * percent;
         let mut lower_us = 0;
         let mut below = 0;
@@ -134,7 +148,8 @@ fn durations(before: &[u64], now: &[u64]) -> Durations {
             if within >= rank {
                 return lower_us + (upper_us - lower_us) * (rank - below) / (within - below).max(1);
             }
-            (lower_us, below) = (upper_us, within);
+            lower_us = upper_us;
+            below = within;
         }
         lower_us
     };

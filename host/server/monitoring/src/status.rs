@@ -37,20 +37,21 @@ impl<'m> Report<'m> {
     }
 
     /// The status of this host, of the cluster, and of the machines that `who` may see.
-    pub async fn status(&self, who: &Who, asked: &GetStatus) -> Result<HostStatus, Refusal> {
+    pub async fn status(&self, who: &Who, request: &GetStatus) -> Result<HostStatus, Refusal> {
         let host = &self.machines.shared().host;
         let mut machines = Vec::new();
         let mut all = self.machines.all();
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
         for machine in all {
-            let is_meant = || asked.digest_of.is_empty() || asked.digest_of == host.machine_name(machine.group.id);
-            let digest = if asked.digest && is_meant() { Some(state_digest(&machine).await?) } else { None };
+            let wants_this_digest =
+                || request.digest_of.is_empty() || request.digest_of == host.machine_name(machine.group.id);
+            let digest = if request.digest && wants_this_digest() { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
         let failed = self.machines.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
         let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
-        // One may have started just now.
+        // A machine may have started between the two looks, and must not be listed twice.
         machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
         machines.extend(failed);
         let directory = host.directory.current();
@@ -80,7 +81,9 @@ impl<'m> Report<'m> {
         let host = &self.machines.shared().host;
         let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
         let of_cluster = self.machines.directory().group.leads().then_some(Subject::Cluster).into_iter();
-        let not_started = self.machines.not_started().filter(|_| !lists_failed);
+        // The summary of failed starts would only repeat the machines that are listed as failed.
+        let failed_starts = self.machines.not_started();
+        let not_started = if lists_failed { None } else { failed_starts };
         HostStatus {
             cluster: host.member.cluster.clone(),
             cluster_id: host.member.cluster_id.to_string(),
@@ -111,6 +114,7 @@ impl<'m> Report<'m> {
 
     /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
     fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
+        let shared = self.machines.shared();
         let group = &machine.group;
         let reader = &machine.reader;
         let leadership = group.leadership();
@@ -156,15 +160,10 @@ impl<'m> Report<'m> {
             verified_index: group.digests.verified_index(reader),
             engine: telegraft_machine::engine_name().into(),
             alarms: group.doubts.warning().into_iter().chain(reader.alarms()).chain(reported.warnings).collect(),
-            troubles: troubles(
-                (&self.machines.shared().host, &self.machines.shared().damage),
-                group,
-                reader,
-                reported.troubles,
-            )
-            .into_iter()
-            .chain(self.machines.directory_trouble(group))
-            .collect(),
+            troubles: troubles(&shared.host, &shared.damage, group, reader, reported.troubles)
+                .into_iter()
+                .chain(self.machines.directory_trouble(group))
+                .collect(),
         }
     }
 
@@ -218,12 +217,14 @@ async fn state_digest(machine: &Machine) -> Result<(Index, String), Refusal> {
 /// The hosts of the cluster, as this one knows them.
 pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
     let mut groups = machines.members();
+    // By host: the numbers of its replicas and of its votes.
     let mut counts = BTreeMap::<NodeId, (u32, u32)>::new();
     for GroupMembers { members, .. } in &groups {
         let all = [&members.voters, &members.voters_outgoing, &members.learners, &members.learners_next];
         for id in all.into_iter().flatten().collect::<BTreeSet<_>>() {
             let (replicas, votes) = counts.entry(*id).or_default();
-            (*replicas, *votes) = (*replicas + 1, *votes + u32::from(members.voters.contains(id)));
+            *replicas += 1;
+            *votes += u32::from(members.voters.contains(id));
         }
     }
     groups.retain(|one| directory.machines.get(&one.group).is_some_and(|record| is_everywhere(record)));

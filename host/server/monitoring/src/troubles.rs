@@ -12,10 +12,12 @@ use telegraft_server_replica::{
     machine_time,
 };
 
-/// Lists what an operator should know about this host although it is not a problem yet, with what features have `reported`.
+/// Lists what an operator should know about this host although it is not a problem yet, with what features have
+/// `reported`.
 pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Vec<String> {
+    // At the levels below this one, the lack of space is a trouble, and is reported as such.
     let is_low = host.space.level() == Level::Low;
-    let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
+    let space = if is_low { host.space.describe(&host.settings.disk) } else { None };
     let damage = damage.describe(|group| match group {
         DIRECTORY_GROUP => "the cluster's directory".to_owned(),
         _ => host.machine_name(group),
@@ -33,7 +35,8 @@ pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Ve
 
 /// Lists the problems of this host and of one group, with those that features have `reported`. Empty if there are none.
 pub fn troubles(
-    (host, damage): (&HostState, &Damage),
+    host: &HostState,
+    damage: &Damage,
     group: &GroupState,
     machine: &MachineReader,
     reported: Vec<String>,
@@ -98,7 +101,7 @@ mod tests {
         let expected = "the machine's time is 23h 59m";
         let host = HostState::alone(Settings::default());
         let group = GroupState::new(1, 3);
-        let reported = troubles((&host, &Damage::default()), &group, &reader, Vec::new());
+        let reported = troubles(&host, &Damage::default(), &group, &reader, Vec::new());
         assert!(reported.iter().any(|trouble| trouble.starts_with(expected)), "{reported:?}");
         let log = folder.path().join("log");
         let lines = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap()).finish();

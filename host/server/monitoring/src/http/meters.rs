@@ -1,5 +1,5 @@
-//! The metrics of the host's work, whose number does not depend on the number of machines: gRPC methods, clients' calls,
-//! consensus, and counts of machines.
+//! The metrics of the host's work, whose number does not depend on the number of machines: gRPC methods, clients'
+//! calls, consensus, and counts of machines.
 
 use std::sync::Arc;
 
@@ -21,26 +21,34 @@ pub fn render(machines: &Machines, overview: &Overview, page: &mut Page) {
     of_methods(page);
 }
 
-fn of_machines(all: &Overview, page: &mut Page) {
+fn of_machines(overview: &Overview, page: &mut Page) {
     page.rows([
-        ("machines", "Machines that run on this host.", all.running),
-        ("machines_open", "Machines whose databases are open.", all.open),
-        ("machines_leading", "Machines that this host leads.", all.leading),
-        ("machines_quiescent", "Machines whose idle groups exchange no heartbeats.", all.quiescent),
-        ("machines_without_leader", "Machines of which this host knows no leader.", all.without_leader),
-        ("machines_halted", "Machines that are halted on this host, except for an upgrade.", all.halted),
+        ("machines", "Machines that run on this host.", overview.running),
+        ("machines_open", "Machines whose databases are open.", overview.open),
+        ("machines_leading", "Machines that this host leads.", overview.leading),
+        ("machines_quiescent", "Machines whose idle groups exchange no heartbeats.", overview.quiescent),
+        ("machines_without_leader", "Machines of which this host knows no leader.", overview.without_leader),
+        ("machines_halted", "Machines that are halted on this host, except for an upgrade.", overview.halted),
         (
             "machines_contradicted",
             "Machines, and the directory, whose logs other hosts contradicted.",
-            all.contradicted,
+            overview.contradicted,
         ),
-        ("machines_not_ready", "Machines that fail a check of /readyz on this host.", all.not_ready),
-        ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", all.failed),
-        ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),
-        ("machines_apply_lag_max", "The most committed entries that a machine has yet to apply.", all.apply_lag_max),
+        ("machines_not_ready", "Machines that fail a check of /readyz on this host.", overview.not_ready),
+        ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", overview.failed),
+        (
+            "machines_not_shown",
+            "Machines whose metrics are left out (telemetry.metrics_machines_max).",
+            overview.not_shown,
+        ),
+        (
+            "machines_apply_lag_max",
+            "The most committed entries that a machine has yet to apply.",
+            overview.apply_lag_max,
+        ),
     ]);
     let help = "The largest part of its limit database_bytes that the data of a machine takes.";
-    page.one("telegraft_machines_database_usage_max_ratio", help, all.database_usage_max);
+    page.one("telegraft_machines_database_usage_max_ratio", help, overview.database_usage_max);
 }
 
 fn of_logs(machines: &Machines, page: &mut Page) {
@@ -107,8 +115,8 @@ fn of_methods(page: &mut Page) {
     page.many("grpc_server_started_total", "Calls that have begun on the client port.", started);
     let handled = methods.iter().flat_map(|(own, method)| {
         let counts = CODES.iter().zip(&method.handled).map(|(code, count)| (code, count.get()));
-        let seen = counts.filter(|(code, count)| *count > 0 || **code == "OK");
-        seen.map(move |(code, count)| ([own.clone(), labels(&[("grpc_code", code)])].concat(), count))
+        let shown = counts.filter(|(code, count)| *count > 0 || **code == "OK");
+        shown.map(move |(code, count)| ([own.clone(), labels(&[("grpc_code", code)])].concat(), count))
     });
     page.many("grpc_server_handled_total", "Calls that have ended on the client port, by status.", handled);
     let times = methods.iter().map(|(labels, method)| (labels.clone(), &method.time));

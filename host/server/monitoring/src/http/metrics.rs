@@ -15,18 +15,18 @@ use super::{bounds, meters, tls};
 use crate::{overview::Overview, process};
 
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
-pub fn render(all: &Machines) -> String {
-    let host = &*all.shared().host;
-    let directory = all.replica(DIRECTORY_GROUP);
+pub fn render(machines: &Machines) -> String {
+    let host = &*machines.shared().host;
+    let directory = machines.replica(DIRECTORY_GROUP);
     let directory = directory.as_ref().map(|replica| &*replica.group);
-    let overview = Overview::of(all, host.settings.telemetry.metrics_machines_max);
+    let overview = Overview::of(machines, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let group = &machine.group;
         let reader = &machine.reader;
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
         let rows = rows
-            .chain(sizes(all, machine))
-            .chain(all.features().iter().flat_map(|feature| feature.machine_metrics(machine)));
+            .chain(sizes(machines, machine))
+            .chain(machines.features().iter().flat_map(|feature| feature.machine_metrics(machine)));
         (host.machine_name(group.id), rows.collect::<Vec<Row>>())
     };
     let counts = [
@@ -37,24 +37,24 @@ pub fn render(all: &Machines) -> String {
             host.peers.stretch().into(),
         ),
     ];
-    let counts = counts.into_iter().chain(condition(all.shared())).chain(in_directory(host, directory));
+    let counts = counts.into_iter().chain(condition(machines.shared())).chain(in_directory(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
-    let machines: Vec<(String, Vec<Row>)> =
+    let machine_rows: Vec<(String, Vec<Row>)> =
         overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
     let mut page = Page::default();
     process::render(host, &mut page);
-    meters::render(all, &overview, &mut page);
+    meters::render(machines, &overview, &mut page);
     page.rows(counts);
     // All machines have the same rows.
-    for (position, (name, help, _)) in machines.iter().take(1).flat_map(|(_, rows)| rows).enumerate() {
-        let values = machines.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
+    for (position, (name, help, _)) in machine_rows.iter().take(1).flat_map(|(_, rows)| rows).enumerate() {
+        let values = machine_rows.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
         page.many(&format!("telegraft_{name}"), help, values);
     }
     render_delays(host, &mut page);
     render_connections(host, &mut page);
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
-    all.features().iter().for_each(|feature| feature.metrics(all, &mut page));
+    machines.features().iter().for_each(|feature| feature.metrics(machines, &mut page));
     page.0
 }
 
@@ -93,7 +93,8 @@ fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
     ]
 }
 
-/// What is overdue, in the place of a page that waits for a stalled disk. Does not end otherwise.
+/// Waits until the disk has stalled, and then returns a page with only the metrics of what is overdue. The caller races
+/// this against the whole page, which may wait for that disk. Never ends while the disk works.
 pub async fn despite_stall(host: &HostState) -> String {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -175,14 +176,14 @@ fn work(group: &GroupState) -> [Row; 9] {
 }
 
 /// Metrics of the machine's data, and of its log since the newest snapshot.
-fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
+fn sizes(machines: &Machines, machine: &Machine) -> [Row; 6] {
     let group = &machine.group;
     let (bytes, bytes_max) = machine.database_usage();
     let age = machine.snapshots.taken_at(group.snapshots.index()).and_then(|at| at.elapsed().ok()).unwrap_or_default();
     [
         ("database_bytes", "Logical size of the machine's data.", bytes),
         ("database_max_bytes", "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
-        ("database_file_bytes", "Size of the machine's database file.", all.database_bytes(group.id)),
+        ("database_file_bytes", "Size of the machine's database file.", machines.database_bytes(group.id)),
         (
             "log_since_snapshot_bytes",
             "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",

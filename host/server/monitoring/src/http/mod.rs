@@ -35,13 +35,14 @@ async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResp
 }
 
 async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
-    // It looks at every machine and at files, which must not delay Raft's messages, nor take many threads.
+    // Rendering looks at every machine and at files, so it runs on a thread that may block, where it cannot delay
+    // Raft's messages. The lock keeps concurrent requests from taking many such threads.
     static TURN: Mutex<()> = Mutex::const_new(());
     let host = machines.shared().host.clone();
     let whole = async {
-        let turn = TURN.lock().await;
+        let guard = TURN.lock().await;
         let render = move || {
-            let _turn = turn;
+            let _guard = guard;
             metrics::render(&machines)
         };
         tokio::task::spawn_blocking(render).await

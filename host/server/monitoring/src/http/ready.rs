@@ -1,4 +1,5 @@
-//! `/readyz`: whether this host should get requests, or with `may_stop` whether a host may stop. Owns its parameters, and the lines of its answer.
+//! `/readyz`: whether this host should get requests, or with `may_stop` whether a host may stop. Owns its parameters,
+//! and the lines of its answer.
 
 use std::{
     fmt::Write as _,
@@ -51,7 +52,7 @@ impl Leaving {
 impl Parameters {
     /// Reads a query. An unknown parameter is an error: a probe with a misspelled `sync` would pass too early.
     fn of(query: &str) -> Result<Self, String> {
-        let mut asked = Self { verbose: false, sync: false, timeout: SYNC_TIMEOUT, machine: None, may_stop: None };
+        let mut parameters = Self { verbose: false, sync: false, timeout: SYNC_TIMEOUT, machine: None, may_stop: None };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let switch = || match &*value {
                 "" | "1" | "true" => Ok(true),
@@ -59,11 +60,11 @@ impl Parameters {
                 other => Err(format!("`{name}` takes no value, or true or false, but not {other:?}")),
             };
             match &*name {
-                "verbose" => asked.verbose = switch()?,
-                "sync" => asked.sync = switch()?,
-                "timeout" => asked.timeout = parse_duration(&value)?,
-                "machine" => asked.machine = Some(value.to_string()),
-                "may_stop" => asked.may_stop = Some(Leaving::of(&value)?),
+                "verbose" => parameters.verbose = switch()?,
+                "sync" => parameters.sync = switch()?,
+                "timeout" => parameters.timeout = parse_duration(&value)?,
+                "machine" => parameters.machine = Some(value.to_string()),
+                "may_stop" => parameters.may_stop = Some(Leaving::of(&value)?),
                 other => {
                     return Err(format!(
                         "there is no parameter {other:?}: use verbose, sync, timeout, machine and may_stop"
@@ -71,25 +72,25 @@ impl Parameters {
                 }
             }
         }
-        if asked.may_stop.is_some() && asked.machine.is_some() {
+        if parameters.may_stop.is_some() && parameters.machine.is_some() {
             return Err("`may_stop` is about all machines: leave out `machine`".to_owned());
         }
-        Ok(asked)
+        Ok(parameters)
     }
 }
 
 /// The status and the text of the answer to a request with this query.
 pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, String) {
-    let asked = match Parameters::of(query) {
-        Ok(asked) => asked,
+    let parameters = match Parameters::of(query) {
+        Ok(parameters) => parameters,
         Err(why) => return (StatusCode::BAD_REQUEST, format!("{why}\n")),
     };
-    if let Some(leaving) = asked.may_stop {
+    if let Some(leaving) = parameters.may_stop {
         return answer_may_stop(machines, leaving).await;
     }
     // First, so that the other checks see the host after it has caught up.
-    let synced = if asked.sync { Some(("sync", sync(machines, &asked).await.err())) } else { None };
-    let mut checks = match &asked.machine {
+    let synced = if parameters.sync { Some(("sync", sync(machines, &parameters).await.err())) } else { None };
+    let mut checks = match &parameters.machine {
         None => machines.checks_of_host(),
         Some(name) => match machines.checks(name) {
             Some(checks) => checks,
@@ -98,11 +99,13 @@ pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, Strin
     };
     checks.extend(synced);
     let mut text = String::new();
-    for (name, why) in checks.iter().filter(|_| asked.verbose) {
-        let _ = match why {
-            None => writeln!(text, "[+]{name} ok"),
-            Some(why) => writeln!(text, "[-]{name} failed: {why}"),
-        };
+    if parameters.verbose {
+        for (name, why) in &checks {
+            let _ = match why {
+                None => writeln!(text, "[+]{name} ok"),
+                Some(why) => writeln!(text, "[-]{name} failed: {why}"),
+            };
+        }
     }
     match checks.iter().find_map(|(_, why)| why.as_ref()) {
         None => (StatusCode::OK, text + "ok\n"),
@@ -110,6 +113,8 @@ pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, Strin
     }
 }
 
+/// The answer to `/readyz?may_stop`: a line for each note and each obstacle, with the status 200 only if the host may
+/// stop.
 async fn answer_may_stop(machines: &Arc<Machines>, leaving: Leaving) -> (StatusCode, String) {
     let id = match leaving {
         Leaving::AnyHost => None,
@@ -129,16 +134,16 @@ async fn answer_may_stop(machines: &Arc<Machines>, leaving: Leaving) -> (StatusC
     if check.may_stop { (StatusCode::OK, text + "ok\n") } else { (StatusCode::SERVICE_UNAVAILABLE, text) }
 }
 
-/// Waits until this host has applied all that was committed before, in the directory and in the machine. If no machine is named,
-/// also waits until all its other replicas have caught up since its start.
-async fn sync(machines: &Machines, asked: &Parameters) -> Result<(), String> {
+/// Waits until this host has applied all that was committed before, in the directory and in the machine. If no machine
+/// is named, also waits until all its other replicas have caught up since its start.
+async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String> {
     let host = &machines.shared().host;
-    let timeout = asked.timeout.min(host.settings.requests.timeout_max);
+    let timeout = parameters.timeout.min(host.settings.requests.timeout_max);
     let deadline = Instant::now() + timeout;
     let until_current = async |group, what: &str| {
         let Some(replica) = machines.replica(group) else { return Ok(()) };
-        // A halted machine applies nothing. It fails another check, unless it waits for an upgrade of the other hosts, which
-        // must not wait for it in turn.
+        // A halted machine applies nothing. It fails another check, unless it waits for an upgrade of the other hosts,
+        // which must not wait for it in turn.
         if replica.group.status.halted().is_some() {
             return Ok(());
         }
@@ -153,10 +158,10 @@ async fn sync(machines: &Machines, asked: &Parameters) -> Result<(), String> {
     };
     machines.check_directory().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
-    if let Some(machine) = machines.running_as(asked.machine.as_deref().unwrap_or(MAIN_NAME)) {
+    if let Some(machine) = machines.running_as(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
         until_current(machine.group.id, "the machine").await?;
     }
-    if asked.machine.is_none() {
+    if parameters.machine.is_none() {
         startup::until_done(machines, deadline).await?;
     }
     Ok(())
