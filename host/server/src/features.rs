@@ -17,7 +17,8 @@ use telegraft_server_outside::{keys::KeyFile, sender::Sender};
 use telegraft_server_rollouts::Rollouts;
 use telegraft_server_signin::SignIn;
 
-/// Creates all features, in the order in which `telegraft status` shows their problems. Also returns those that the API needs.
+/// Creates all features, in the order in which `telegraft status` shows their problems. Also returns those that the API
+/// needs.
 pub fn create(
     settings: &Settings,
     issuers: Arc<Issuers>,

@@ -1,8 +1,9 @@
-//! A running host. This crate starts and stops it (`lifecycle`, `shutdown`), and wires the crates in the folders below it, which are its
-//! layers and its `features`. ARCHITECTURE.md has a picture of them. `log_filter` knows their released names.
+//! A running host. This crate starts and stops it (`lifecycle`, `shutdown`), and wires the crates in the folders below
+//! it, which are its layers and its `features`. ARCHITECTURE.md has a picture of them. `log_filter` knows their
+//! released names.
 //!
-//! There are two kinds of failure. A *refusal* is the answer to one call; it has a typed cause, and only the API returns it as a
-//! gRPC status. A *fault* of the disk, the machine or a thread stops the host.
+//! There are two kinds of failure. A *refusal* is the answer to one call; it has a typed cause, and only the API
+//! returns it as a gRPC status. A *fault* of the disk, the machine or a thread stops the host.
 
 #![deny(unsafe_code)]
 

@@ -33,7 +33,7 @@ use telegraft_server_cluster::{
     membership::{
         displaced, duplicates,
         hosts::Hosts,
-        joining::{Restart, become_member, check_folder, own_address, record, until_folder_replaced},
+        joining::{JoinContext, Restart, become_member, check_folder, own_address, record, until_folder_replaced},
         migration,
         newcomer::Newcomer,
         successor,
@@ -95,8 +95,8 @@ const INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 ///
-/// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it. After [`Restart`], the caller must run
-/// the program again.
+/// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it. After [`Restart`], the caller
+/// must run the program again.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
     if cfg!(target_os = "macos") {
         // RocksDB and SQLite do not use F_FULLFSYNC, so the disk's cache keeps what they have synced.
@@ -128,26 +128,38 @@ fn io_threads() -> usize {
     (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, IO_THREADS_MAX)
 }
 
-/// Binds the ports for clients, for other hosts and for monitoring. Returns each socket twice: connections that one set does not
-/// accept wait for the other.
-async fn bind_ports(settings: &Settings) -> anyhow::Result<[[TcpListener; 3]; 2]> {
-    let twice = |socket: TcpListener| {
+/// The listening sockets of a host's three ports.
+struct Listeners {
+    client: TcpListener,
+    peer: TcpListener,
+    http: TcpListener,
+}
+
+/// Binds the ports for clients, for other hosts and for monitoring.
+///
+/// Returns two handles of each socket: one for the running host, and one for the servers that answer while the host
+/// waits to become a member. A connection that those servers do not accept waits in the socket's queue for the running
+/// host, and is not refused.
+async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListener; 3])> {
+    let duplicate = |socket: TcpListener| {
         let socket = socket.into_std()?;
         anyhow::Ok((TcpListener::from_std(socket.try_clone()?)?, TcpListener::from_std(socket)?))
     };
-    let client = twice(bind(settings.client_listen, "client_listen").await?)?;
-    let peer = twice(bind(settings.peer_listen, "peer_listen").await?)?;
-    let http = twice(bind(settings.http_listen, "http_listen").await?)?;
-    Ok([[client.0, peer.0, http.0], [client.1, peer.1, http.1]])
+    let (client, waiting_client) = duplicate(bind(settings.client_listen, "client_listen").await?)?;
+    let (peer, waiting_peer) = duplicate(bind(settings.peer_listen, "peer_listen").await?)?;
+    let (http, waiting_http) = duplicate(bind(settings.http_listen, "http_listen").await?)?;
+    Ok((Listeners { client, peer, http }, [waiting_client, waiting_peer, waiting_http]))
 }
 
+/// The life of a host within the runtime: it locks its data folder, becomes a member if it is none, starts its
+/// replicas, and serves from when the machine `main` runs until it stops.
 async fn run(mut settings: Settings) -> anyhow::Result<()> {
     raise_open_files();
     let mut stop = Stop::listen().context("cannot listen for signals")?;
     let (authenticator, keys) = read_credentials(&settings).await?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
-    let [[client, peer, http], listeners] = bind_ports(&settings).await?;
+    let (Listeners { client, peer, http }, listeners) = bind_ports(&settings).await?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
     let mut lock = FolderLock::of(&settings.data_dir)?;
     // From here on, no disk that is mounted at the configured path can take the locked folder's place.
@@ -156,21 +168,33 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         start::forget(&settings.data_dir)?;
     }
     migration::migrate(&settings)?;
-    let known = Identity::read(&settings.data_dir)?;
-    if known.as_ref().is_none_or(|identity| identity.member.is_none()) {
+    let stored_identity = Identity::read(&settings.data_dir)?;
+    if stored_identity.as_ref().is_none_or(|identity| identity.member.is_none()) {
         start::refuse_unidentified_data(&settings.data_dir)?;
     }
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
-    let (newcomer, mut asked) = Newcomer::new(&settings, known.as_ref().and_then(|known| known.member.as_ref()));
+    let (newcomer, mut newcomer_requests) =
+        Newcomer::new(&settings, stored_identity.as_ref().and_then(|stored_identity| stored_identity.member.as_ref()));
     let mut waiting = Waiting::start(newcomer.clone(), listeners, &ports, address, &settings, authenticator.clone());
-    let identity = match known {
+    let identity = match stored_identity {
         Some(identity) if identity.member.is_some() => Some(identity),
-        known => {
-            become_member(&settings, (&newcomer, &mut asked), &ports.peer, (known, &mut lock), stop.clone()).await?
+        stored_identity => {
+            let context = JoinContext {
+                settings: &settings,
+                newcomer: &newcomer,
+                requests: &mut newcomer_requests,
+                peer_port: &ports.peer,
+                lock: &mut lock,
+                stop: stop.clone(),
+            };
+            become_member(context, stored_identity).await?
         }
     };
-    let Some((member, identity)) = identity.and_then(|known| Some((known.member.clone()?, known))) else {
+    let Some((member, identity)) =
+        identity.and_then(|stored_identity| Some((stored_identity.member.clone()?, stored_identity)))
+    else {
+        // The host was told to stop before it became a member.
         return Ok(());
     };
     // The folder may have been created only now.
@@ -179,12 +203,13 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
     }
-    newcomer.is_member(&member, asked);
+    newcomer.is_member(&member, newcomer_requests);
 
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
     let host = HostState::new(settings, identity.folder_id, member, address, ports);
-    // Only now is it certain that the data folder exists, in which the file must not be.
+    // The file of the keys must not be inside the data folder. That is checked again, because only now is it certain
+    // that the folder exists.
     keys.reload().await?;
     tokio::select! {
         () = stop.wait() => return Ok(()),
@@ -192,7 +217,7 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         () = until_folder_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
-    let host = Host::start(host.clone(), (authenticator, keys), &identity, faults)
+    let host = Host::start(host.clone(), authenticator, keys, &identity, faults)
         .map_err(|error| successor::after_failed_start(&host, &identity, error))?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
@@ -212,17 +237,18 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         }
     }
     waiting.stop().await;
-    host.serve((client, http), fault_inbox, (stop, peer_server)).await
+    host.serve(client, http, fault_inbox, stop, peer_server).await
 }
 
-/// Keeps a duplicate from starting, and a host that is to be replaced.
+/// Returns at once if this host may start. A duplicate of another host never returns. A host that has found its log
+/// damaged waits to be replaced, and then fails with [`Restart`].
 async fn stay_out_if_unfit(host: &HostState, identity: &Identity, newcomer: &Newcomer) -> anyhow::Result<()> {
     if let Some(original) = duplicates::find_original(host, identity).await? {
         duplicates::stay_out(host, &original, newcomer).await;
-    } else if let Some(found) = identity.damage.clone() {
+    } else if let Some(damage) = identity.damage.clone() {
         tokio::select! {
             () = newcomer.report_waiting(Duration::ZERO) => {}
-            ended = successor::give_way(host, found, newcomer) => ended?,
+            ended = successor::give_way(host, damage, newcomer) => ended?,
         }
     } else {
         return Ok(());
@@ -266,7 +292,8 @@ impl Host {
     /// Starts everything but the servers. Must be called within the runtime.
     fn start(
         host: Arc<HostState>,
-        (authenticator, keys): (Arc<Authenticator>, Arc<KeyFile>),
+        authenticator: Arc<Authenticator>,
+        keys: Arc<KeyFile>,
         identity: &Identity,
         faults: Faults,
     ) -> anyhow::Result<Self> {
@@ -295,8 +322,8 @@ impl Host {
         let moves = Arc::new(Moves::new(settings.machine.move_rate_max));
         let shared =
             Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes, damage, moves };
-        let (all, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
-        let machines = Machines::start(shared, logs, compiler.clone(), all)?;
+        let (all_features, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
+        let machines = Machines::start(shared, logs, compiler.clone(), all_features)?;
         let directory = machines.directory();
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
         spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
@@ -322,12 +349,12 @@ impl Host {
         let creation = (host.id() == host.member.founder && identity.recovery.is_none())
             .then(|| create_cluster(&host, own.clone()));
         let started = machines.clone();
-        let known = hosts.clone().keep_known(own, creation);
+        let own_record_task = hosts.clone().keep_known(own, creation);
         spawn_task("known", faults.clone(), async move {
             // The founder would take a withheld directory for one that it has yet to create.
             started.until_directory_is_published().await;
             drop(started);
-            known.await;
+            own_record_task.await;
         });
         let for_others = ForOthers::default();
         let guard = Guard::new(authenticator, &host);
@@ -350,8 +377,8 @@ impl Host {
         });
     }
 
-    /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started, the host's
-    /// other machines do not wait for it.
+    /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started,
+    /// the host's other machines do not wait for it.
     async fn until_main(&self, newcomer: &Newcomer) {
         while self.services.machines.main().is_none() {
             if let Some(failed) = self.services.machines.main_failed() {
@@ -366,14 +393,17 @@ impl Host {
         }
     }
 
-    /// Serves until a signal or a fault stops the host.
+    /// Serves until a signal or a fault stops the host, or until the host must restart to be replaced. Then stops it,
+    /// in the steps that `shutdown` lists. After a fault, the steps that only serve a smooth handover are left out.
     async fn serve(
         self,
-        (client, http): (TcpListener, TcpListener),
+        client: TcpListener,
+        http: TcpListener,
         mut faults: mpsc::UnboundedReceiver<Fault>,
-        (mut told, peer_server): (Stop, tokio::task::JoinHandle<anyhow::Result<()>>),
+        mut stop_signal: Stop,
+        peer_server: tokio::task::JoinHandle<anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let (stop, stopped) = watch::channel(());
+        let (stop_servers, stopped) = watch::channel(());
         let Services { host, machines, features, .. } = &self.services;
         let front = self.services.for_clients(&self.faults, stopped.clone());
         let routes = Web::new(front, &host.settings, Some(&self.services));
@@ -387,26 +417,27 @@ impl Host {
         log_start(host);
         spawn_task("startup", self.faults.clone(), startup::advance(machines.clone()));
 
-        let (mut fault, restarts) = tokio::select! {
-            () = told.wait() => (None, false),
+        let (mut fault, must_restart) = tokio::select! {
+            () = stop_signal.wait() => (None, false),
             fault = faults.recv() => (fault, false),
             () = successor::until_due(machines) => (None, true),
             () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => (None, false),
         };
         if fault.is_none() {
             let report = async {
-                if !restarts {
+                if !must_restart {
                     systemd::report_stopping().await;
                 }
             };
             let delay = async {
                 tokio::select! {
-                    () = shutdown::delay(host, &told) => None,
+                    () = shutdown::delay(host, &stop_signal) => None,
                     fault = faults.recv() => fault,
                 }
             };
             (fault, ()) = tokio::join!(delay, report);
         }
+        // After a failure of the log, nothing more can be made durable, so the nodes stop at once.
         if matches!(fault, Some(Fault::Log(_))) {
             machines.replicas().iter().for_each(|replica| replica.end_turns());
         }
@@ -426,13 +457,13 @@ impl Host {
             systemd::report_stopping().await;
         }
         // The host serves as usual until other hosts lead its groups.
-        let led = fault.is_none() && shutdown::hand_over(machines).await;
+        let has_led = fault.is_none() && shutdown::hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
-        drop(stop);
+        drop(stop_servers);
         features.subscriptions.close();
         let ended = async {
             futures::future::join_all(servers).await;
-            shutdown::answer_forwarded(&self.services, led).await;
+            shutdown::answer_forwarded(&self.services, has_led).await;
         };
         let grace = if fault.is_none() { host.settings.shutdown.grace } else { STOP_GRACE };
         let _ = tokio::time::timeout(grace, ended).await;
@@ -440,13 +471,15 @@ impl Host {
             Archiver::new(&features.backups, machines).before_stop().await;
         }
         peer_server.abort();
-        self.stop(restarts || fault.is_some() || !faults.is_empty()).await?;
+        self.stop(must_restart || fault.is_some() || !faults.is_empty()).await?;
         // A fault may have occurred while the host was stopping.
         fault.or_else(|| faults.try_recv().ok().map(anyhow::Error::from)).map_or(Ok(()), Err)?;
-        if restarts && told.wait().now_or_never().is_none() { Err(Restart.into()) } else { Ok(()) }
+        // A host that was told to stop meanwhile does not restart.
+        if must_restart && stop_signal.wait().now_or_never().is_none() { Err(Restart.into()) } else { Ok(()) }
     }
 
-    /// Ends all threads, and waits for them. If that takes too long, ends the process; its status says whether it `has_failed`.
+    /// Ends all threads, and waits for them. If that takes too long, ends the process; its status says whether it
+    /// `has_failed`.
     async fn stop(self, has_failed: bool) -> anyhow::Result<()> {
         let Self { services, log_thread, .. } = self;
         let stopped = tokio::task::spawn_blocking(move || {
@@ -470,7 +503,8 @@ impl Host {
     }
 }
 
-/// Reads the crashes of earlier processes, and has one of this process recorded. Must precede the start of the Wasm engine.
+/// Reads the crashes of earlier processes, and has one of this process recorded. Must precede the start of the Wasm
+/// engine.
 fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
     let opened = Crashes::open(data_dir);
     let (crashes, file) = opened.with_context(|| format!("cannot open {}", data_dir.join(crashes::FILE).display()))?;
@@ -514,11 +548,11 @@ fn create_cluster(host: &HostState, own: HostRecord) -> Body {
 
 /// Converts a fault to an error, with a diagnosis of the disk if the disk may be the cause.
 async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
-    let of_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
-    let found = if of_disk { diagnosis::diagnose(data_dir).await } else { None };
+    let may_be_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
+    let diagnosis_text = if may_be_disk { diagnosis::diagnose(data_dir).await } else { None };
     let fault = anyhow::Error::from(fault);
-    match found {
-        Some(found) => fault.context(found),
+    match diagnosis_text {
+        Some(diagnosis_text) => fault.context(diagnosis_text),
         None => fault,
     }
 }

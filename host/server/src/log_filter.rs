@@ -1,8 +1,10 @@
-//! Keeps the filters of `telemetry.log_level` working that name a module of the release 9eb2c300, whose server was one crate. A
-//! filter selects the targets that begin with it, so `telegraft_server` alone still selects all of the server's crates.
+//! Keeps the filters of `telemetry.log_level` working that name a module of the release 9eb2c300, whose server was one
+//! crate. A filter selects the targets that begin with it, so `telegraft_server` alone still selects all of the
+//! server's crates.
 
-/// What the targets of that release begin with, and those of the crates that it has become.
+/// What the log targets of that release begin with.
 const RELEASED: &str = "telegraft_server::";
+/// What the log targets of the crates begin with into which that server was split.
 const PRESENT: &str = "telegraft_server_";
 
 /// The modules of that release that log, and their present paths.
@@ -49,32 +51,35 @@ const MOVED: &[(&str, &str)] = &[
     ("transport::peers::streams", "replica::messages::streams"),
 ];
 
-/// Adds directives to a filter, so that each module that it names by its released path gets the same level at its present one.
+/// Adds directives to a filter, so that each module that it names by its released path gets the same level at its
+/// present one.
 pub fn with_present_targets(filter: &str) -> String {
-    let given: Vec<(&str, &str)> = filter
+    let directives: Vec<(&str, &str)> = filter
         .split(',')
         .map(|part| part.split_once('=').unwrap_or(("", part)))
         .map(|(target, level)| (target.trim(), level.trim()))
         .collect();
     // The filter's parser takes a space for a part of a target.
-    let mut all: String = filter.split_whitespace().collect();
-    if !given.iter().any(|(target, _)| target.starts_with(RELEASED)) {
-        return all;
+    let mut extended: String = filter.split_whitespace().collect();
+    if !directives.iter().any(|(target, _)| target.starts_with(RELEASED)) {
+        return extended;
     }
     for (released, present) in MOVED {
         let released = format!("{RELEASED}{released}");
         let present = format!("{PRESENT}{present}");
-        let covering = given.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
-        // Each row gets a level, or it would have that of the folder into which it has moved.
+        let covering =
+            directives.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
+        // The most specific directive that covers the module gives its level. Without one, the module is turned off
+        // explicitly. Otherwise it would get the level of the folder into which it has moved.
         let level = covering.max_by_key(|(target, _)| target.len()).map_or("off", |(_, level)| level);
-        all += &format!(",{present}={level}");
-        for (target, level) in &given {
+        extended += &format!(",{present}={level}");
+        for (target, level) in &directives {
             if let Some(within) = target.strip_prefix(&released).filter(|within| !within.is_empty()) {
-                all += &format!(",{present}{within}={level}");
+                extended += &format!(",{present}{within}={level}");
             }
         }
     }
-    all
+    extended
 }
 
 #[cfg(test)]

@@ -41,8 +41,8 @@ pub async fn hand_over(machines: &Machines) -> bool {
     futures::future::join_all(handed).await.into_iter().any(|led| led)
 }
 
-/// Waits until the calls that other hosts have forwarded to this one are answered. If this host `has_led` until a moment ago, more
-/// may be on their way.
+/// Waits until the calls that other hosts have forwarded to this one are answered. If this host `has_led` until a
+/// moment ago, more may be on their way.
 pub async fn answer_forwarded(services: &Services, has_led: bool) {
     let machines = &services.machines;
     if has_led {
