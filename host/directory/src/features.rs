@@ -40,6 +40,8 @@ pub enum ClusterFeature {
     Rules,
     /// A machine is sealed before it loses its name.
     Sealing,
+    /// A replica can be shrunk. Earlier releases charge for the number of a table's pages, which shrinking changes.
+    Shrinking,
     /// Templates, and webhooks of prefixes.
     Templates,
     /// A webhook can be changed, and has options for the size of its requests.
@@ -53,6 +55,8 @@ pub enum ClusterFeature {
     Tombstones,
     /// Machines know their former names, and with which machines they exchange calls.
     CallPeers,
+    /// A backup of many machines can include their logs, with which a restore takes all of them to one moment.
+    BackupLogs,
     /// A prefix may use only a share of the directory's room.
     PrefixQuotas,
     /// A rollout keeps track of its templates through pauses and rollbacks.
@@ -117,12 +121,14 @@ impl ClusterFeature {
             | Self::TokenRotation
             | Self::Rules
             | Self::Sealing
+            | Self::Shrinking
             | Self::Templates
             | Self::WebhookOptions => 10,
             Self::Projects
             | Self::Holds
             | Self::Tombstones
             | Self::CallPeers
+            | Self::BackupLogs
             | Self::PrefixQuotas
             | Self::RolloutTemplates
             | Self::SecretSchemes
