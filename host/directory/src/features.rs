@@ -101,6 +101,8 @@ pub enum ClusterFeature {
     RepeatedReads,
     /// Machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop that key.
     RetryMatch,
+    /// A host sends single chunks to another host that rebuilds its data.
+    SingleChunks,
 }
 
 impl ClusterFeature {
@@ -147,7 +149,7 @@ impl ClusterFeature {
             | Self::AcmeChallenges
             | Self::DigestExchange
             | Self::ComparingRollback => 12,
-            Self::Deferrals | Self::RepeatedReads | Self::RetryMatch => 13,
+            Self::Deferrals | Self::RepeatedReads | Self::RetryMatch | Self::SingleChunks => 13,
         }
     }
 

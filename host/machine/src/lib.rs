@@ -204,4 +204,7 @@ pub use telegraft_sqlite::{
     stop_counting_memory,
     stored_files::{FileState, Linker, StoredFile},
 };
-pub use telegraft_states::{CHUNK_BYTES, Effort, Image, Plain, check_space};
+pub use telegraft_states::{
+    CHUNK_BYTES, Effort, Image, Plain, check_space,
+    chunk::{ChunkCopy, ChunkId},
+};

@@ -9,6 +9,25 @@ use zstd::bulk::{Compressor, Decompressor};
 /// The first 160 bits of the BLAKE3 of a chunk.
 pub type Hash = [u8; 20];
 
+/// Identifies the content of a chunk, on any host. Equal chunks have equal numbers, because a page's checksum covers its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChunkId {
+    /// Its place in the database, from 0.
+    pub number: usize,
+    /// Its size. Only a database's last chunk is shorter than [`CHUNK_BYTES`].
+    pub bytes: usize,
+    /// The hash of its content.
+    pub hash: Hash,
+}
+
+/// What another host or a backup has for a chunk. Some or all of its pages may differ from the wanted ones.
+pub struct ChunkCopy {
+    /// The chunk that is wanted.
+    pub id: ChunkId,
+    /// The bytes that the source has, uncompressed.
+    pub content: Vec<u8>,
+}
+
 /// Maximum size of a chunk's stored form.
 pub const STORED_BYTES_MAX: usize = CHUNK_BYTES + 256;
 

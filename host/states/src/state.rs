@@ -12,10 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::{Image, files::file_fault};
+use telegraft_sqlite::{CHUNK_BYTES, Image, files::file_fault};
 
 use crate::{
-    chunk,
+    chunk::{self, ChunkId},
     images::by_chunks,
     list::{Id, List, damaged, patiently, unreadable},
 };
@@ -52,6 +52,13 @@ impl State {
 
     pub(crate) fn read_stored(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
         patiently(&self.path, || self.file.read_exact_at(to, offset))
+    }
+
+    /// What a chunk should contain; `None` beyond the end of the database.
+    pub(crate) fn chunk_id(&self, number: usize) -> Option<ChunkId> {
+        let hash = self.list.places.get(number)?.hash;
+        let bytes_left = self.list.bytes.saturating_sub(number as u64 * CHUNK_BYTES as u64);
+        Some(ChunkId { number, bytes: bytes_left.min(CHUNK_BYTES as u64) as usize, hash })
     }
 
     /// Whether a chunk has this content.

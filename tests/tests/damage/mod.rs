@@ -1,6 +1,7 @@
 //! Whole-cluster tests of damaged and lost data: a host rebuilds the data of its machine from a snapshot and the log, or from
 //! another host, and never answers from damaged data.
 
+mod chunks;
 mod kept;
 mod twice;
 

@@ -1,12 +1,18 @@
 //! Reads a recipe as the complete backup that it stands for. A pack or a module is fetched when its bytes are needed.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use telegraft_ports::Digest;
-use telegraft_states::CHUNK_BYTES;
+use telegraft_states::{
+    CHUNK_BYTES,
+    chunk::{ChunkCopy, ChunkId},
+};
 use tokio::task::spawn_blocking;
 
 use super::recipe::{Chunk, Found, Recipe};
@@ -63,6 +69,42 @@ pub async fn read_module(machine: &Location, origin: &str, digest: Digest) -> an
     let module = content.context(NEEDS_FOLDER)?.whole(MODULE_BYTES_MAX).await?;
     let checked = spawn_blocking(move || (Digest::of(&module) == digest).then_some(module)).await?;
     checked.with_context(|| format!("{RECORDS}/{name} is damaged"))
+}
+
+/// Reads single chunks of a backup, which may be damaged elsewhere.
+pub struct ChunkReader(Assembled);
+
+impl ChunkReader {
+    /// Opens a backup. `None` if its recipe is damaged, or if it is a complete file: that has its rows in other pages.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub async fn open(location: &Location, name: &str) -> anyhow::Result<Option<Self>> {
+        let Found::Recipe(recipe) = Recipe::find(location.read(name).await?).await? else { return Ok(None) };
+        Ok(Some(Self(Assembled { location: location.clone(), recipe, ends: Vec::new() })))
+    }
+
+    /// What the backup's databases have at the places of these chunks, without what is damaged or cannot be read.
+    ///
+    /// It does not compare hashes. A backup has zeros in unused space, so often only some pages of its chunk are the wanted ones.
+    pub async fn copies_of(&self, ids: &[ChunkId]) -> Vec<ChunkCopy> {
+        let mut reads = Vec::new();
+        for id in ids {
+            let positions: BTreeSet<u32> =
+                self.0.recipe.parts.iter().filter_map(|part| part.chunks.get(id.number).copied()).collect();
+            for position in positions {
+                reads.push(self.read(*id, position));
+            }
+        }
+        let copies: Vec<Option<ChunkCopy>> = stream::iter(reads).buffer_unordered(PACKS_AT_ONCE).collect().await;
+        copies.into_iter().flatten().collect()
+    }
+
+    async fn read(&self, id: ChunkId, position: u32) -> Option<ChunkCopy> {
+        let content = self.0.chunks(&[position]).await.ok()?;
+        Some(ChunkCopy { id, content: content.into() })
+    }
 }
 
 #[derive(Debug)]

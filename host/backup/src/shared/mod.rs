@@ -15,7 +15,7 @@ mod packer;
 mod recipe;
 
 pub use self::{
-    assemble::{open_backup, read_module},
+    assemble::{ChunkReader, open_backup, read_module},
     packer::{Packer, Shared},
     recipe::{Found, Needs, Pack, Recipe, has_recipe},
 };

@@ -9,6 +9,7 @@ pub mod cluster_backup;
 pub(crate) mod compact;
 pub mod files;
 pub(crate) mod images;
+mod missing;
 pub(crate) mod restore;
 pub mod segment;
 mod take;

@@ -14,7 +14,11 @@ use std::{
 use telegraft_sqlite::{CHUNK_BYTES, Image, Pinned, checksums::seal_page, files::with_suffix};
 
 use super::{EXTENSION, Store, entries};
-use crate::{images::Plain, state::State};
+use crate::{
+    chunk::{self, ChunkId},
+    images::Plain,
+    state::State,
+};
 
 const PAGE_BYTES: usize = 4_096;
 const PAGES_PER_CHUNK: usize = CHUNK_BYTES / PAGE_BYTES;
@@ -70,18 +74,31 @@ impl<'c> Copies<'c> {
 
     /// The content that a chunk of this state should have; `None` if the sources lack a part of it.
     pub(super) fn find(&self, state: &State, number: usize) -> Option<Vec<u8>> {
+        // A changed byte often leaves the other pages of a compressed chunk as they were.
+        let damaged_content = state.unchecked_chunk(number).unwrap_or_default();
+        self.assemble(&state.chunk_id(number)?, &damaged_content, |other| !other.shares(state, number))
+    }
+
+    /// Assembles a chunk from the pages of a `candidate`, which may be empty, and those of the sources. Of the states, reads only
+    /// those for which `is_source` is true.
+    pub(super) fn assemble(
+        &self,
+        id: &ChunkId,
+        candidate: &[u8],
+        is_source: impl Fn(&State) -> bool,
+    ) -> Option<Vec<u8>> {
         let sources = self.opened.get_or_init(|| self.open());
-        let length = state.bytes().saturating_sub(offset_of(number)).min(CHUNK_BYTES as u64) as usize;
+        let number = id.number;
+        let length = id.bytes.min(CHUNK_BYTES);
         let mut pages = Vec::new();
         if let Some(live) = self.live {
             pages.extend(pages_of(live, number));
         }
-        // A changed byte often leaves the other pages of a compressed chunk as they were.
-        pages.extend(split(&state.unchecked_chunk(number).unwrap_or_default()));
-        for other in sources.states.iter().filter(|other| !other.shares(state, number)) {
+        pages.extend(split(candidate));
+        for other in sources.states.iter().filter(|other| is_source(other)) {
             pages.extend(split(&other.unchecked_chunk(number).unwrap_or_default()));
         }
-        let is_wanted = |chunk: &[u8]| state.has(number, chunk);
+        let is_wanted = |content: &[u8]| chunk::hash(content) == id.hash;
         // A page gets its checksum only when it leaves the WAL, and the databases of the first release have none.
         [true, false].into_iter().find_map(|has_checksums| {
             let of_databases: Vec<Page> =

@@ -11,6 +11,7 @@
 
 mod check;
 mod copies;
+mod missing;
 mod sweep;
 mod write;
 

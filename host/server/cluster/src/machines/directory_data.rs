@@ -210,7 +210,7 @@ async fn seek_state(host: &HostState, group: &GroupState) {
 /// Fetches the directory's state from the host `id`, for a log that begins at the index `first`.
 async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Result<Snapshot> {
     let name = STATE_NAME.to_owned();
-    let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, offset: 0 };
+    let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, ..Default::default() };
     let mut parts = Call::to(host, id).snapshot(request).await?;
     let mut bytes = Vec::new();
     while let Some(part) = timeout(PATIENCE, parts.message()).await?? {

@@ -15,6 +15,7 @@
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
 //! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
+//! | `chunk_search` | the chunks that a rebuild takes from other hosts and from backups |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `quarantine` | a directory that is too old, or quarantined |
@@ -26,6 +27,7 @@ mod applied_log;
 pub mod beginning;
 pub mod calls;
 mod checks;
+pub mod chunk_search;
 mod confirm;
 pub mod copies;
 pub mod directory_data;
@@ -75,7 +77,7 @@ use parking_lot::{Mutex, RwLock};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, SnapshotFolder};
-use telegraft_ports::{FaultKind, LogReader, MachineFault, chain};
+use telegraft_ports::{FaultKind, LogReader, Machine as _, MachineFault, WaitsFor, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_server_base::{
@@ -100,6 +102,7 @@ use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
 pub use self::machine::Machine;
 use self::{
+    chunk_search::{ChunkSearch, ChunkSource},
     hold::Hold,
     inheritance::Heir,
     problems::{Problems, Subject},
@@ -152,6 +155,11 @@ pub trait Feature: Send + Sync {
 
     /// The index after which the feature still needs a machine's log. Compaction waits for that, but not without bound.
     fn needs_log_after(&self, _machine: &Machine) -> Option<Index> {
+        None
+    }
+
+    /// The feature's copies of the machines' data, from which a rebuild may take the chunks that it lacks.
+    fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
         None
     }
 
@@ -329,6 +337,7 @@ impl Machines {
         let options = self.options_for(record, log.last_index())?;
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
+        let lacks_data = machine.waits_for() == Some(WaitsFor::Data);
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
         let replica = Arc::new(replica);
@@ -374,6 +383,11 @@ impl Machines {
         self.failed.lock().remove(&record.group);
         let machine = Arc::new(machine);
         self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
+        if lacks_data {
+            let sources = self.features.iter().filter_map(|feature| feature.clone().chunk_source()).collect();
+            let search = ChunkSearch::new(machine.clone()).run(sources, self.shared.damage.clone());
+            replica.add_task(spawn_task("chunk search", faults.clone(), search));
+        }
         self.running.write().insert(record.group, machine);
         Ok(())
     }

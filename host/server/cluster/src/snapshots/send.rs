@@ -4,9 +4,9 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{BUNDLE, Image, Plain, files_of};
+use telegraft_machine::{BUNDLE, ChunkId, Image, Plain, files_of};
 use telegraft_ports::MachineFault;
-use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest};
+use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::{Shared, group::state::GroupState};
@@ -18,7 +18,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::check::check;
-use crate::machines::{Machine, Machines, directory_data};
+use crate::machines::{Machine, Machines, chunk_search::BATCH_CHUNKS_MAX, directory_data};
 
 /// Bytes of a file in one message.
 const PART_BYTES: usize = 256 << 10;
@@ -29,10 +29,13 @@ const PARTS_WAITING_MAX: usize = 4;
 pub type Parts = ReceiverStream<Result<SnapshotChunk, Refusal>>;
 
 /// Sends the host `to` the file that it asks for: one of a machine's snapshot, or the directory's state or one of its
-/// modules.
+/// modules. A host that rebuilds its data asks for single chunks instead.
 pub async fn file(machines: &Machines, to: NodeId, request: SnapshotRequest) -> Result<Parts, Refusal> {
-    let SnapshotRequest { group, index, name, offset } = request;
+    let SnapshotRequest { group, index, name, offset, chunks } = request;
     let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
+    if !chunks.is_empty() {
+        return send_chunks(machines.of_group(group).ok_or_else(missing)?, &chunks).await;
+    }
     let replica = machines.replica(group).ok_or_else(missing)?;
     if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
         return Ok(send_bytes(&directory_data::state_for(&replica.group, index).ok_or_else(missing)?.into()));
@@ -141,6 +144,27 @@ fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
         }
     });
     ReceiverStream::new(queue)
+}
+
+/// Sends those of the wanted chunks that this host has. Its replica may be halted or damaged, since each chunk has the wanted hash.
+async fn send_chunks(machine: Arc<Machine>, wanted: &[WantedChunk]) -> Result<Parts, Refusal> {
+    if wanted.len() > BATCH_CHUNKS_MAX {
+        return Err(Refusal::bad_call("the request names too many chunks"));
+    }
+    let mut ids = Vec::new();
+    for chunk in wanted {
+        let hash = chunk.hash[..].try_into().map_err(|_| Refusal::bad_call("a chunk's hash has the wrong size"))?;
+        ids.push(ChunkId { number: chunk.number as usize, bytes: chunk.bytes as usize, hash });
+    }
+    let find = move || machine.group.folder.run(|| Ok(machine.snapshots.find_chunks(&ids, &machine.reader)));
+    let contents = blocking(find).await;
+    let contents = contents.map_err(|e| Refusal::new(Cause::ReadFailed, "the chunks cannot be read").caused_by(e))?;
+    let (parts, queue) = mpsc::channel(BATCH_CHUNKS_MAX);
+    for content in contents {
+        // The queue has room for all.
+        let _ = parts.try_send(Ok(SnapshotChunk { data: content.unwrap_or_default().into() }));
+    }
+    Ok(ReceiverStream::new(queue))
 }
 
 /// Sends a state that is in memory.

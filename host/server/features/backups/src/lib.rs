@@ -7,6 +7,7 @@
 //! | `sharing` | whether the location gets whole files |
 //! | `packs`, `modules` | the files that backups share: their checks, and their removal |
 //! | `idle` | whether the backup of an unchanged machine still has these |
+//! | `chunks` | the chunks that backups give to a rebuild |
 //! | `archive` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
 //! | `recorder` | the files of these in `backups.folder` |
@@ -18,6 +19,7 @@
 #![deny(unsafe_code)]
 
 pub mod archive;
+mod chunks;
 mod idle;
 mod modules;
 mod needs;
@@ -44,6 +46,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
+    chunk_search::ChunkSource,
     problems::{Problems, Subject},
 };
 
@@ -72,6 +75,10 @@ impl Feature for Backups {
         let archived =
             machine.host.settings.backups.archives().then(|| archive.as_ref().map_or(0, |archive| archive.through()));
         archived.into_iter().chain(archive.and_then(|archive| archive.lent_after())).min()
+    }
+
+    fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
+        Some(self)
     }
 
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {

@@ -86,6 +86,11 @@ impl Place {
         Ok(is_settled.then(|| self.kept(listed).iter().map(Kept::name).collect()))
     }
 
+    /// The names of the backups, the newest first.
+    pub async fn newest_first(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.kept(self.location.list().await?).iter().rev().map(Kept::name).collect())
+    }
+
     /// The name of the newest backup.
     pub async fn newest(&self) -> anyhow::Result<Option<String>> {
         Ok(self.kept(self.location.list().await?).last().map(Kept::name))

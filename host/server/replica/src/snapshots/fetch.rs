@@ -219,7 +219,8 @@ impl Fetches {
             )
         })?;
         for (file, partial) in info.files.iter().zip(&partials) {
-            let request = SnapshotRequest { group: group.id, index: info.index, name: file.name.clone(), offset: 0 };
+            let request =
+                SnapshotRequest { group: group.id, index: info.index, name: file.name.clone(), ..Default::default() };
             self.fetch_file(&group.folder, from, &request, file.bytes, partial).await?;
             let described = file.clone();
             let arrived = partial.clone();

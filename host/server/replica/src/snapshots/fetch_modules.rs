@@ -82,7 +82,7 @@ impl Fetches {
             let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
             tokio::task::block_in_place(|| check_space(folder, module.stored, left))?;
         }
-        let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), offset: 0 };
+        let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), ..Default::default() };
         // The modules stay as long as the host runs.
         self.fetch_rest(&Folder::default(), from, request, module.stored, &partial).await?;
         let is_complete = module.is_complete();

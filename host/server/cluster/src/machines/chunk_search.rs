@@ -1,0 +1,195 @@
+//! Continues a rebuild that has found no sound snapshot on this disk: asks the other replicas, and then the backups, for the single
+//! chunks that the snapshots lack. No source has to be whole or trusted, because a chunk counts only if it has the right hash.
+//!
+//! Meanwhile the replica also asks for another host's whole state (see `engines`). Whichever succeeds first ends the other.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use telegraft_directory::ClusterFeature;
+use telegraft_machine::{ChunkCopy, ChunkId};
+use telegraft_ports::{MachineFault, WaitsFor, chain};
+use telegraft_proto::internal::{SnapshotRequest, WantedChunk};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_member::calling::client::Call;
+use telegraft_server_replica::group::damage::Damage;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use super::Machine;
+
+/// Maximum number of chunks that a source is asked for at a time: 4 MiB.
+pub(crate) const BATCH_CHUNKS_MAX: usize = 256;
+/// How long another host may take for them. Its disk may be failing too.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two rounds doubles from the first to the second value.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A pause is also so many times as long as its round, so that a search without hope does not keep the sources busy.
+const PAUSE_PER_ROUND_TIME: u32 = 4;
+
+/// Has copies of the machines' data outside the replicas, as backups do.
+pub trait ChunkSource: Send + Sync {
+    /// Passes what it has of the missing chunks to [`ChunkSearch::mend_from`].
+    fn supply<'a>(&'a self, search: &'a mut ChunkSearch) -> BoxFuture<'a, anyhow::Result<()>>;
+}
+
+/// The search for the chunks that one replica lacks.
+pub struct ChunkSearch {
+    machine: Arc<Machine>,
+    /// `None` until the snapshots have been read.
+    missing_ids: Option<BTreeSet<ChunkId>>,
+    /// Number of chunks that were mended since the snapshots were last checked.
+    mended_count: usize,
+}
+
+impl ChunkSearch {
+    pub(super) fn new(machine: Arc<Machine>) -> Self {
+        Self { machine, missing_ids: None, mended_count: 0 }
+    }
+
+    /// Searches while the replica waits for its data. Has it rebuilt as soon as one of its snapshots is sound.
+    pub(super) async fn run(mut self, sources: Vec<Arc<dyn ChunkSource>>, damage: Arc<Damage>) {
+        let group = self.machine.group.id;
+        self.machine.group.status.until_halted().await;
+        let mut pause = PAUSE_MIN;
+        while self.waits_for_data() {
+            let started_at = Instant::now();
+            match self.ask_all_sources(&sources).await {
+                Ok(true) if self.waits_for_data() => {
+                    tracing::warn!(group, "a damaged snapshot was mended with chunks from other hosts or backups");
+                    // The snapshots that must not be used were set aside when the rebuild began.
+                    damage.ask(group, Index::MAX);
+                    return;
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(group, error = chain(&*error), "the snapshots cannot be mended yet"),
+            }
+            sleep(pause.max(started_at.elapsed() * PAUSE_PER_ROUND_TIME)).await;
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    /// The replica that lacks the chunks.
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Whether no further chunk is needed.
+    pub fn is_complete(&self) -> bool {
+        !self.waits_for_data() || self.missing_ids.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// The chunks that are missing now, in portions that fit into memory.
+    pub fn missing_batches(&self) -> Vec<Vec<ChunkId>> {
+        let ids: Vec<ChunkId> = self.missing_ids.iter().flatten().copied().collect();
+        ids.chunks(BATCH_CHUNKS_MAX).map(<[ChunkId]>::to_vec).collect()
+    }
+
+    /// Mends the snapshots from what a source has.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be written, or the replica no longer needs them.
+    pub async fn mend_from(&mut self, copies: Vec<ChunkCopy>) -> anyhow::Result<()> {
+        anyhow::ensure!(self.waits_for_data(), "the replica no longer waits for its data");
+        if copies.is_empty() {
+            return Ok(());
+        }
+        let mended_ids = self.in_folder(move |machine| machine.snapshots.mend_from(&copies)).await?;
+        self.mended_count += mended_ids.len();
+        if let Some(missing_ids) = &mut self.missing_ids {
+            for id in &mended_ids {
+                missing_ids.remove(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn waits_for_data(&self) -> bool {
+        let status = &self.machine.group.status;
+        status.waits_for() == Some(WaitsFor::Data) && !status.has_ended()
+    }
+
+    /// One round. Returns whether the replica can now be rebuilt from one of its snapshots.
+    async fn ask_all_sources(&mut self, sources: &[Arc<dyn ChunkSource>]) -> anyhow::Result<bool> {
+        let group = self.machine.group.id;
+        if self.missing_ids.is_none() {
+            let read = |machine: &Machine| machine.snapshots.missing_chunks(&|| machine.group.folder.is_closed());
+            self.missing_ids = Some(self.in_folder(read).await?);
+        }
+        for peer_id in self.peers_to_ask() {
+            if let Err(error) = self.ask_peer(peer_id).await {
+                tracing::info!(group, from = peer_id, error = chain(&*error), "a host has not supplied chunks");
+            }
+        }
+        for source in sources {
+            if !self.is_complete()
+                && let Err(error) = source.supply(self).await
+            {
+                tracing::info!(group, error = chain(&*error), "the backups have not supplied chunks");
+            }
+        }
+        if self.mended_count == 0 || !self.waits_for_data() {
+            return Ok(false);
+        }
+        // One sound snapshot is enough, even if another still lacks chunks.
+        let check = |machine: &Machine| machine.snapshots.can_rebuild(None, machine.group.positions.first.get());
+        let can_rebuild = self.in_folder(check).await?;
+        self.mended_count = 0;
+        Ok(can_rebuild)
+    }
+
+    fn peers_to_ask(&self) -> Vec<NodeId> {
+        let host = &self.machine.host;
+        let directory = host.directory.current();
+        if !directory.supports(ClusterFeature::SingleChunks) {
+            return Vec::new();
+        }
+        // Not only those that should have a replica: one that is being moved away may still have the chunks.
+        host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).collect()
+    }
+
+    async fn ask_peer(&mut self, peer_id: NodeId) -> anyhow::Result<()> {
+        for ids in self.missing_batches() {
+            let copies = timeout(PEER_TIMEOUT, self.fetch(peer_id, &ids)).await??;
+            let fetched_bytes: usize = copies.iter().map(|copy| copy.content.len()).sum();
+            self.mend_from(copies).await?;
+            // Like a whole snapshot, the chunks must leave the network to the other machines.
+            let rate = self.machine.host.settings.snapshots.send_rate_max.max(1);
+            sleep(Duration::from_secs_f64(fetched_bytes as f64 / rate as f64)).await;
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self, peer_id: NodeId, ids: &[ChunkId]) -> anyhow::Result<Vec<ChunkCopy>> {
+        let to_message = |id: &ChunkId| WantedChunk {
+            number: id.number as u32,
+            bytes: id.bytes as u32,
+            hash: Bytes::copy_from_slice(&id.hash),
+        };
+        let chunks = ids.iter().map(to_message).collect();
+        let request = SnapshotRequest { group: self.machine.group.id, chunks, ..Default::default() };
+        let mut answers = Call::to(&self.machine.host, peer_id).within(PEER_TIMEOUT).snapshot(request).await?;
+        let mut copies = Vec::new();
+        for id in ids {
+            let Some(answer) = answers.message().await? else { break };
+            if !answer.data.is_empty() {
+                copies.push(ChunkCopy { id: *id, content: answer.data.into() });
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Runs work in the replica's folder, on a thread that may block.
+    async fn in_folder<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Machine) -> Result<T, MachineFault> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let machine = self.machine.clone();
+        Ok(spawn_blocking(move || machine.group.folder.run(|| work(&machine))).await??)
+    }
+}
