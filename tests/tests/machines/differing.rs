@@ -1,6 +1,8 @@
 //! Tests a replica that differs from the others: it is detected, halts and reports the reason. Replicas that agree
 //! need no entries for that.
 
+use telegraft_proto::kv::{GetReply, kv_client::KvClient};
+
 use super::*;
 
 async fn put(host: &HostClient, key: &str) -> Result<u64> {
@@ -9,23 +11,28 @@ async fn put(host: &HostClient, key: &str) -> Result<u64> {
     Ok(host.write(call, PATIENCE).await?.index)
 }
 
-/// Checks that a read is refused, because the host's machine is halted.
-async fn refused_read(host: &HostClient, consistency: Consistency) -> Result<()> {
-    let payload = GetRequest { key: "a".to_owned() }.encode_to_vec().into();
-    let call = ReadCall {
-        method: "kv.v1.Kv/Get".to_owned(),
-        payload,
-        consistency: consistency.into(),
-        min_index: 1,
-        ..Default::default()
-    };
-    let begun = Instant::now();
-    let Err(status) = host.query(call, Duration::from_secs(5)).await else { bail!("{consistency:?} was answered") };
-    let (why, metadata) = reason(&status).with_context(|| format!("no ErrorInfo in {status:?}"))?;
-    ensure!((status.code(), why.as_str()) == (Code::Unavailable, "HALTED"), "{status:?}");
-    ensure!(metadata.get("applied").is_some_and(|applied| applied == "no"), "{metadata:?}");
-    ensure!(status.message().contains("another host"), "the message does not say what to do: {status:?}");
-    ensure!(begun.elapsed() < Duration::from_secs(2), "refused only after {:?}", begun.elapsed());
+/// Checks that a host whose replica has halted gets its answers from another one. Its own has a wrong version of the key.
+async fn check_forwards_reads(host: &HostClient) -> Result<()> {
+    let request = GetRequest { key: "a".to_owned() };
+    let right_reply = KvClient::new(host.channel()).get(request.clone()).await?.into_inner();
+    ensure!((1..=2).contains(&right_reply.version), "{right_reply:?}");
+    for consistency in [Consistency::Local, Consistency::AtLeast, Consistency::Linearizable] {
+        let call = ReadCall {
+            method: "kv.v1.Kv/Get".to_owned(),
+            payload: request.encode_to_vec().into(),
+            consistency: consistency.into(),
+            min_index: 1,
+            ..Default::default()
+        };
+        let reply = GetReply::decode(host.query(call, PATIENCE).await?.payload)?;
+        ensure!(reply == right_reply, "{consistency:?}: {reply:?}");
+    }
+    let called = at(host, &["call", "Kv/Get", r#"{"key": "a"}"#]).await?;
+    ensure!(called.code == 0, "{called:?}");
+    KvClient::new(host.channel()).put(PutRequest { key: "b".to_owned(), ..Default::default() }).await?;
+    // An operator still learns of the halt.
+    let refused = at(host, &["sql", "SELECT 1"]).await?;
+    ensure!(refused.stderr.contains("HALTED"), "{refused:?}");
     Ok(())
 }
 
@@ -92,13 +99,11 @@ async fn check_does_not_lead(cluster: &mut Cluster, victim: u64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the host with the halted machine serves no reads, forwards writes to a host that can answer them, and
+/// Checks that the host with the halted machine forwards reads and writes to a host that can answer them, and
 /// reports the problem in its status, health and metrics.
 async fn check_serves_nothing(cluster: &Cluster, victim: u64, other: u64) -> Result<()> {
     let host = cluster.client(victim)?.clone();
-    for consistency in [Consistency::Local, Consistency::AtLeast, Consistency::Linearizable] {
-        refused_read(&host, consistency).await?;
-    }
+    check_forwards_reads(&host).await?;
     put(&host, "b").await?;
     let addresses = cluster.host(victim)?.addresses();
     let ready = http::get(addresses.http, "/readyz").await?;

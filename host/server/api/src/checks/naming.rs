@@ -28,6 +28,8 @@ use crate::{
 
 /// The services of the host itself. All others belong to modules, but for reflection, which also describes these.
 const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
+/// The services that are not those of `main`, although their calls may name no machine.
+const WITHOUT_MACHINE: [&str; 2] = ["/grpc.reflection.", "/telegraft.internal."];
 /// The service whose messages have payloads, and their size limit.
 const WITH_PAYLOADS: &str = "/telegraft.v1.Telegraft/";
 /// The methods that have the name of an existing machine in the field `name`. All others have it in `machine`.
@@ -112,7 +114,8 @@ pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, O
     let path = request.uri().path();
     let Some(&(field, used)) = FIELDS.get(path) else {
         let is_of_module = !OF_HOSTS.iter().any(|service| path.starts_with(service));
-        return Ok((request, Some(named).filter(|name| is_of_module && !name.is_empty())));
+        let has_machine = !named.is_empty() || !WITHOUT_MACHINE.iter().any(|service| path.starts_with(service));
+        return Ok((request, (is_of_module && has_machine).then_some(named)));
     };
     let bytes_max =
         if path.starts_with(WITH_PAYLOADS) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };

@@ -133,9 +133,6 @@ impl Machines {
 
     /// Another host to forward a call to, if this host's replica of the machine cannot be started, or has halted.
     /// `None` if this host's replica works, or no other one is up.
-    ///
-    /// Calls of a halted `main` are not forwarded. It fails this host's health checks, so clients and balancers leave
-    /// the host.
     pub fn around_broken_replica(&self, name: &str) -> Option<Arc<PeerState>> {
         let directory = self.shared.host.directory.current();
         let record = directory.machine(name)?;
@@ -143,8 +140,7 @@ impl Machines {
         let has_halted = |replica: Arc<Replica>| {
             replica.group.status.halted().is_some() && replica.group.status.waits_for().is_none()
         };
-        let is_broken = self.failed(record.group).is_some()
-            || (!is_everywhere(record) && self.replica(record.group).is_some_and(has_halted));
+        let is_broken = self.failed(record.group).is_some() || self.replica(record.group).is_some_and(has_halted);
         if is_broken { self.other_replica(name, &[]) } else { None }
     }
 
