@@ -100,6 +100,8 @@ impl<S: Storage> Raft<S> {
             let mut message = self.with_commit(Message { term, index, log_term, ..self.message(request_kind, id) });
             if campaign == Campaign::Transfer {
                 message.context = CAMPAIGN_TRANSFER.into();
+            } else if is_pre_vote {
+                message.context = self.silence_period.context();
             }
             self.send(message);
         }
@@ -128,6 +130,7 @@ impl<S: Storage> Raft<S> {
         match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 // A message of this term: another node has won.
+                self.silence_period.end();
                 self.become_follower(message.term, message.from);
                 self.hear_leader(message);
             }
@@ -135,6 +138,7 @@ impl<S: Storage> Raft<S> {
             MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&message) => {}
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
             MessageKind::PreVoteResponse if !message.reject && message.term != self.term + 1 => {}
+            MessageKind::PreVoteResponse if !self.silence_period.includes(&message.context) => {}
             MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_pre_vote(&message),
             MessageKind::VoteResponse => self.count_vote(&message),
             _ => {}

@@ -17,7 +17,7 @@ use crate::progress::Progress;
 use crate::read_only::ReadRounds;
 use crate::ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
 use crate::storage::{Storage, StorageError};
-use crate::timeouts::{ElectionBackoff, QuorumGrace};
+use crate::timeouts::{ElectionBackoff, QuorumGrace, SilencePeriod};
 use crate::tracker::{Configuration, Election, Tracker};
 use crate::types::{ConfState, HardState, Index, NodeId, ReadState, Role, SoftState, Term};
 
@@ -55,6 +55,7 @@ pub struct Raft<S: Storage> {
     pub(crate) randomized_election_ticks: u32,
     pub(crate) backoff: ElectionBackoff,
     pub(crate) quorum_grace: QuorumGrace,
+    pub(crate) silence_period: SilencePeriod,
     /// The election that this node has begun in the current term, until it is decided.
     pub(crate) election: Option<Election>,
     rng: fastrand::Rng,
@@ -121,6 +122,7 @@ impl<S: Storage> Raft<S> {
             randomized_election_ticks: config.election_ticks,
             backoff: ElectionBackoff::default(),
             quorum_grace: QuorumGrace::default(),
+            silence_period: SilencePeriod::default(),
             election: None,
             rng: fastrand::Rng::with_seed(config.seed),
             messages: Vec::new(),

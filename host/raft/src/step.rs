@@ -2,6 +2,8 @@
 //!
 //! A message is validated before anything changes, so that a refused one has no effect.
 
+use bytes::Bytes;
+
 use crate::defects::{self, Defect};
 use crate::error::StepError;
 use crate::message::{CAMPAIGN_TRANSFER, Message, MessageKind};
@@ -167,7 +169,8 @@ impl<S: Storage> Raft<S> {
         let response = self.message(kind, request.from);
         if is_granted {
             // The response carries the request's term. For a pre-vote, this node has not entered that term.
-            self.send(Message { term: request.term, ..response });
+            let context = if is_pre_vote { request.context.clone() } else { Bytes::new() };
+            self.send(Message { term: request.term, context, ..response });
             if !is_pre_vote {
                 self.election_elapsed = 0;
                 self.vote_for(request.from);

@@ -4,6 +4,8 @@
 //! that is long enough for the slowest disk would delay every failover. So the timeout starts short, and grows only
 //! while it has proven too short.
 
+use bytes::Bytes;
+
 /// Maximum number of times that the election timeout doubles. A timeout of 150 ms grows to 38 s at most.
 const DOUBLINGS_MAX: u32 = 8;
 
@@ -72,5 +74,31 @@ impl QuorumGrace {
     pub fn fail(&mut self) -> bool {
         self.failures = self.failures.saturating_add(1);
         self.failures <= self.failures_max
+    }
+}
+
+/// Numbers the periods in which a node misses its leader, so that a pre-vote counts only in the period that asked for it.
+///
+/// On a slow link, one lost packet delays the heartbeats beyond the election timeout. The voters then grant a pre-vote, and their
+/// answers arrive long after the leader was heard again. If those counted in the next such gap, leaders would keep being deposed.
+/// Since they do not, a leader must be silent for a whole round trip, which delays nothing on a fast link.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SilencePeriod(u32);
+
+impl SilencePeriod {
+    /// Records that a pre-candidate or a candidate has heard a leader.
+    pub fn end(&mut self) {
+        self.0 = self.0.wrapping_add(1);
+    }
+
+    /// The `context` of a request for a pre-vote, which a granted response repeats. It never equals
+    /// [`CAMPAIGN_TRANSFER`](crate::CAMPAIGN_TRANSFER), which has another length.
+    pub fn context(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.to_be_bytes())
+    }
+
+    /// Whether a response with this `context` counts. Those of older versions, and the node's own, have none.
+    pub fn includes(self, context: &[u8]) -> bool {
+        context.is_empty() || context == self.0.to_be_bytes()
     }
 }

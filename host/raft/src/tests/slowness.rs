@@ -76,6 +76,14 @@ impl SlowGroup {
         (0..ticks).for_each(|_| self.tick());
     }
 
+    /// Lets no message of `sender` arrive for so many ticks, as behind a lost packet.
+    fn hold_up(&mut self, sender: NodeId, ticks: u64) {
+        for (arrival, _) in self.network.iter_mut().filter(|(_, message)| message.from == sender) {
+            *arrival = (*arrival).max(self.now + ticks);
+        }
+        self.network.make_contiguous().sort_by_key(|(arrival, _)| *arrival);
+    }
+
     /// Runs the group until it has a leader, for `ticks` at most. Returns whether it has one.
     fn elects_within(&mut self, ticks: u64) -> bool {
         let deadline = self.now + ticks;
@@ -107,6 +115,21 @@ fn a_majority_elects_a_lasting_leader_however_slow_its_disks_and_links_are() {
                 group.run(delay * 10);
                 assert_eq!(group.leader(), leader, "with {case}");
             }
+        }
+    }
+}
+
+#[test]
+fn gaps_between_heartbeats_that_are_shorter_than_the_round_trip_depose_no_leader() {
+    for seed in 0..10 {
+        let mut group = SlowGroup::new(seed, true, &[0, 0, 0, 0], 100);
+        assert!(group.elects_within(10_000));
+        group.run(1_000);
+        let (leader, term) = group.leader().unwrap();
+        for round in 0..50 {
+            group.hold_up(leader, ELECTION_TICKS * 5);
+            group.run(ELECTION_TICKS * 6 + round);
+            assert_eq!(group.leader(), Some((leader, term)), "with seed {seed}, in round {round}");
         }
     }
 }
