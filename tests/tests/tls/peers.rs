@@ -1,6 +1,6 @@
 //! The peer port: strangers, hosts that claim to be another member, changes of members, and the move from plaintext.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -272,5 +272,24 @@ async fn a_cluster_moves_from_plaintext_to_tls_one_host_at_a_time() -> Result<()
     let names: Vec<Value> = site.hosts().await?.iter().map(|host| host["certificate_name"].clone()).collect();
     ensure!(names == ["host-1", "host-2", "host-3"], "{names:?}");
     failed(&site.bare(1, &["status"]).await?, 3, &["accepts only TLS"])?;
+    site.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_connects_and_commits_although_a_round_trip_takes_five_seconds() -> Result<()> {
+    let mut site = Site::beside(Cluster::prepare(Plan { network: true, ..Plan::default() }).await?).await?;
+    (1..=3).try_for_each(|id| site.configure(id, id, "client.plaintext = \"accept\""))?;
+    site.create().await?;
+    site.cluster.install(telegraft_modules::KV).await?;
+
+    site.cluster.network()?.make_distant(Duration::from_millis(2_500));
+    site.cluster.kill(3)?;
+    // No connection from the time of the fast links is left.
+    site.restart(2)?;
+    let put = ["call", "kv.v1.Kv/Put", r#"{"key":"color","value":"cmVk"}"#, "--timeout", "30s", "--json"];
+    // One of these hosts leads, and the other one forwards its write.
+    for id in [1, 2] {
+        until("a write", 6 * PATIENCE, async || at(site.cluster.client(id)?, &put).await?.json()).await?;
+    }
     site.cluster.passed()
 }

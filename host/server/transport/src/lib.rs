@@ -6,6 +6,7 @@
 //! | `connections` | the number of connections, and how file descriptors are divided |
 //! | `port_tls` | the current certificates of each port |
 //! | `names` | which certificate answers a requested name |
+//! | `slowness` | how much longer the time limits of a slow link are |
 
 #![deny(unsafe_code)]
 
@@ -13,3 +14,4 @@ pub mod connections;
 pub mod listen;
 pub mod names;
 pub mod port_tls;
+pub mod slowness;

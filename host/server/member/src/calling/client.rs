@@ -17,8 +17,7 @@ pub const AT_ONCE: Duration = Duration::from_millis(500);
 /// Time limit for an answer from the other host's memory.
 pub const SOON: Duration = Duration::from_secs(2);
 
-/// Maximum time by which a slow link extends a time limit. A link that is slower than this loses its connections
-/// anyway.
+/// Maximum time by which a slow link extends a time limit. It grows with the limits of the link's connections.
 const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum size of an answer without a machine's data, in bytes.
@@ -63,7 +62,7 @@ impl Call {
 
     /// A call to a peer, at the address that it has in this state.
     pub fn to_peer(host: &HostState, peer: &PeerState) -> Self {
-        let link_allowance = LINK_ALLOWANCE_MAX.min(*peer.round_trip.lock() * 2);
+        let link_allowance = peer.slowness.scale(LINK_ALLOWANCE_MAX).min(*peer.round_trip.lock() * 2);
         Self { link_allowance, ..Self::new(host, Some(peer.channel.clone())) }
     }
 

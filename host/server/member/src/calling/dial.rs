@@ -12,14 +12,14 @@ use telegraft_config::{
 };
 use telegraft_ports::overdue::{self, Work};
 use telegraft_raft::NodeId;
-use telegraft_server_transport::{connections::Port, port_tls::PortTls};
+use telegraft_server_transport::{connections::Port, port_tls::PortTls, slowness::Slowness};
 use tokio::net::{TcpStream, lookup_host};
 use tonic::transport::{Channel, Endpoint};
 
 use super::certificate_names::CertificateNames;
 use crate::host::state::HostState;
 
-/// Time limit for the TLS handshake with a peer, which takes two round trips.
+/// Time limit for the TLS handshake with a peer on a fast link. It takes two round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Who must answer at an address.
@@ -30,12 +30,14 @@ pub struct Callee {
     member: Option<(NodeId, CertificateNames)>,
     /// Number of this host's peers, if the callee is one.
     pub(super) peers: usize,
+    /// The factor for all time limits of the connection.
+    pub(super) slowness: Slowness,
 }
 
 impl Callee {
     /// Any host with a certificate of the peers' CA. `port` is this host's peer port.
     pub fn any_host(port: &Arc<Port>) -> Self {
-        Self { port: port.clone(), member: None, peers: 0 }
+        Self { port: port.clone(), member: None, peers: 0, slowness: Slowness::NONE }
     }
 
     /// The member `id` of the cluster of `host`.
@@ -46,11 +48,18 @@ impl Callee {
             port: host.ports.peer.clone(),
             member: Some((id, CertificateNames::of(host))),
             peers: known.saturating_sub(1),
+            slowness: Slowness::NONE,
         }
     }
 
-    /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting, without the handshake.
+    /// The same host, on a link of this slowness.
+    pub fn with_slowness(self, slowness: Slowness) -> Self {
+        Self { slowness, ..self }
+    }
+
+    /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting on a fast link, without the handshake.
     pub fn channel(self, endpoint: Endpoint, timeout: Duration) -> Channel {
+        let timeout = self.slowness.scale(timeout);
         let Some(tls) = self.port.tls().filter(|tls| tls.settings.plaintext != Plaintext::Send).cloned() else {
             return endpoint.connect_timeout(timeout).connect_lazy();
         };
@@ -61,7 +70,7 @@ impl Callee {
     async fn connect(self, tls: Arc<PortTls>, address: String, timeout: Duration) -> Result<Stream, DialError> {
         let config = tls.current().dialer.clone().ok_or("the peer port has no CA")?;
         let socket = socket(&address, timeout).await?;
-        let answered = dial::handshake(socket, &address, config, HANDSHAKE_TIMEOUT).await;
+        let answered = dial::handshake(socket, &address, config, self.slowness.scale(HANDSHAKE_TIMEOUT)).await;
         let checked = answered.and_then(|(stream, facts)| {
             let name = facts.map_or(Err(NotAHost::Nameless), |facts| facts.host_name());
             let name = name.map_err(HandshakeError::NotAHost)?;

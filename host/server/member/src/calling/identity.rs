@@ -22,8 +22,8 @@ use tonic::{
 use super::dial::Callee;
 use crate::{host::state::HostState, peers::heartbeats};
 
-/// Time limit for connecting to a peer, and so the longest round trip of a usable link. It ends before TCP would repeat a lost
-/// first packet, after a second.
+/// Time limit for connecting to a peer. It ends before TCP would repeat a lost first packet, after a second. On a
+/// slow link (`slow_links`), this limit and that of probes are longer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer. In a large
 /// cluster, the interval is that of the heartbeats between strangers.
@@ -101,7 +101,8 @@ fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL.max(heartbeats::for_strangers(callee.peers)))
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(callee.slowness.scale(KEEP_ALIVE_TIMEOUT))
+        .user_agent(callee.slowness.user_agent())?
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .tcp_nodelay(true))

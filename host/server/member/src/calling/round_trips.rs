@@ -48,11 +48,13 @@ async fn measure_one(host: &HostState, id: NodeId) {
     if matches!(answer, Ok(_) | Err(Failure::TimedOut)) {
         METERS.record_round_trip(id, round_trip);
     }
+    let Some(peer) = host.peer(id) else { return };
     // Only an answer changes the peer's round trip, which extends the time limits of calls. A timeout must not, or this
     // host would wait longer and longer for a host that does not answer at all.
-    if answer.is_ok()
-        && let Some(peer) = host.peer(id)
-    {
+    if answer.is_ok() {
         *peer.round_trip.lock() = round_trip;
+    }
+    if answer.is_err() || peer.slowness.adapted_to(round_trip) != peer.slowness {
+        peer.link_check.notify_one();
     }
 }

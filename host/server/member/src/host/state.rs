@@ -196,9 +196,10 @@ impl HostState {
         if id == self.id() {
             return Verdict::Up;
         }
-        let Some(liveness) = self.peer(id).map(|peer| peer.liveness()) else { return Verdict::Down };
+        let Some(peer) = self.peer(id) else { return Verdict::Down };
         let load = || Load { stretch: self.peers.stretch(), machines: self.directory.current().machines.len() };
-        liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
+        // On a slow link, a single lost packet delays the heartbeats by more than an election timeout.
+        peer.liveness().verdict(Instant::now(), peer.slowness.scale(self.settings.raft.election_min), load)
     }
 
     /// The hosts that a new machine should avoid.

@@ -13,6 +13,7 @@ use telegraft_config::settings::HostAddress;
 use telegraft_machine::engine_name;
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::Index;
+use telegraft_server_transport::slowness::Slowness;
 use tokio::sync::{Notify, futures::Notified};
 use tonic::transport::Channel;
 
@@ -21,6 +22,20 @@ use crate::clock::Origin;
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+
+/// What was measured of the link to a peer.
+#[derive(Clone, Copy, Debug)]
+pub struct Link {
+    /// The time of a call that the peer answers from memory.
+    pub round_trip: Duration,
+    /// The factor for time limits that fits this round trip.
+    pub slowness: Slowness,
+}
+
+impl Link {
+    /// A link counts as fast until it is measured.
+    pub const UNMEASURED: Self = Self { round_trip: Duration::ZERO, slowness: Slowness::NONE };
+}
 
 /// Another host of the cluster, as seen from this one.
 pub struct PeerState {
@@ -36,6 +51,10 @@ pub struct PeerState {
     pub digests: WaitingDigests,
     /// The time of the last call that the peer has answered from memory. Zero until one was measured.
     pub round_trip: Mutex<Duration>,
+    /// The factor for the time limits of the connections to the peer. Another factor needs new connections, and so a new state.
+    pub slowness: Slowness,
+    /// Notified when `slowness` may be wrong, so that `slow_links` measures the link.
+    pub link_check: Notify,
     /// What is known from the peer's streams. It is shared with the states of the peer's earlier addresses, because the
     /// streams that the peer has opened stay open when its address changes.
     heard: Arc<Mutex<Heard>>,
@@ -81,11 +100,18 @@ impl PeerState {
             for_clients,
             digests: WaitingDigests::default(),
             round_trip: Mutex::default(),
+            slowness: Slowness::NONE,
+            link_check: Notify::new(),
             heard: inbound,
             returns,
             is_away: false.into(),
             refusal: Mutex::default(),
         }
+    }
+
+    /// Records the link for which the connections were created.
+    pub fn with_link(self, link: Link) -> Self {
+        Self { slowness: link.slowness, round_trip: Mutex::new(link.round_trip), ..self }
     }
 
     /// Takes over what was heard from the same peer at its earlier address.

@@ -24,9 +24,14 @@ use telegraft_server_member::{
         client::Call,
         dial::Callee,
         identity::{Caller, channel, relay_channel},
+        slow_links,
     },
     host::state::HostState,
-    peers::{heartbeats, outboxes::Outboxes, peer::PeerState},
+    peers::{
+        heartbeats,
+        outboxes::Outboxes,
+        peer::{Link, PeerState},
+    },
 };
 
 use super::{silence, streams::Sender};
@@ -157,8 +162,13 @@ impl Roster {
         if known.as_ref().is_some_and(|known| known.address == *address || known.as_of > as_of) {
             return;
         }
+        self.connect(address, as_of, Link::UNMEASURED);
+    }
+
+    /// Puts a host on the list with new connections, which end any earlier ones. The caller holds `changing`.
+    fn connect(&self, address: &HostAddress, as_of: Index, link: Link) {
         let at = &address.peer;
-        let callee = || Callee::member(&self.host, address.id);
+        let callee = || Callee::member(&self.host, address.id).with_slowness(link.slowness);
         let connect = || anyhow::Ok((channel(at, callee())?, channel(at, callee())?, relay_channel(at, callee())?));
         let (of_calls, of_messages, for_clients) = match connect() {
             Ok(channels) => channels,
@@ -168,15 +178,38 @@ impl Roster {
             }
         };
         tracing::info!(peer = address.id, address = address.peer, "another host of the cluster");
-        let peer = PeerState::new(address.clone(), as_of, of_calls, for_clients);
-        let peer = Arc::new(match known {
+        let peer = PeerState::new(address.clone(), as_of, of_calls, for_clients).with_link(link);
+        let peer = Arc::new(match self.host.peer(address.id) {
             Some(known) => peer.moved_from(&known),
             None => peer,
         });
         let (outbox, messages) = Outboxes::new();
         let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
-        self.host.peers.insert(peer, outbox);
-        spawn_task("peer", self.faults.clone(), sender.run(messages));
+        self.host.peers.insert(peer.clone(), outbox);
+        let roster = self.clone();
+        spawn_task("peer", self.faults.clone(), async move {
+            tokio::select! {
+                biased;
+                () = sender.run(messages) => {}
+                () = roster.adapt_to_link(&peer) => {}
+            }
+        });
+    }
+
+    /// Replaces the connections to a peer when their time limits no longer fit the link. Never returns, because the sender of
+    /// the old connections must still report what it has lost.
+    async fn adapt_to_link(&self, peer: &Arc<PeerState>) {
+        let link = slow_links::until_changed(&self.host, peer).await;
+        {
+            let _changing = self.changing.lock();
+            let id = peer.address.id;
+            // The peer may have moved or left meanwhile.
+            if self.host.peer(id).is_some_and(|current| Arc::ptr_eq(&current, peer)) {
+                tracing::warn!(peer = id, round_trip = ?link.round_trip, "a link's time limits have changed");
+                self.connect(&peer.address, peer.as_of, link);
+            }
+        }
+        std::future::pending().await
     }
 
     fn forget(&self, id: u64, as_of: Index) {

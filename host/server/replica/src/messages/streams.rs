@@ -86,10 +86,9 @@ impl Sender {
             let begun = Instant::now();
             let mut lost = Lost::new();
             let returned = self.peer.next_return();
+            let callee = Callee::member(&self.host, self.id()).with_slowness(self.peer.slowness);
             // The address was checked when the other channel was created.
-            let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
-                return;
-            };
+            let Ok(channel) = append_channel(&self.peer.address.peer, callee) else { return };
             let carry_appends = async {
                 // A stranger needs no such connection.
                 first.wait().await;
@@ -100,7 +99,9 @@ impl Sender {
                 () = self.carry(self.channel.clone(), &mut urgent, &first, None) => {}
                 () = carry_appends => {}
             }
-            let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
+            // The stream may have failed only because its time limits are too short for the link.
+            self.peer.link_check.notify_one();
+            let lasted = begun.elapsed() >= self.peer.slowness.scale(STREAM_LIFE_MIN);
             silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
             if lasted {
                 pauses.reset();

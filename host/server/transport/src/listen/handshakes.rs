@@ -34,10 +34,13 @@ use super::remote::Remote;
 use crate::{
     connections::{Place, Port},
     port_tls::PortTls,
+    slowness::Slowness,
 };
 
 /// Time limit for a handshake, from when the connection is accepted.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The same on the peer port, where the link may be of any slowness. The handshake needs one round trip after that moment.
+const PEER_TIMEOUT: Duration = Slowness::MAX.scale(Duration::from_secs(1));
 /// Maximum number of handshakes of one port. Each may buffer 64 KiB.
 const HANDSHAKES_MAX: u64 = 2_048;
 /// The first byte of TLS: a record of the handshake (RFC 8446, section 5.1). No request of HTTP begins with it.
@@ -171,7 +174,8 @@ impl Handshake {
                 }
             }
         };
-        let ended = tokio::time::timeout(TIMEOUT, self.negotiate(socket, place, &mut report)).await;
+        let timeout = if self.port.is_for_peers() { PEER_TIMEOUT } else { TIMEOUT };
+        let ended = tokio::time::timeout(timeout, self.negotiate(socket, place, &mut report)).await;
         ended.inspect_err(|_| report("it took too long")).ok().flatten()
     }
 

@@ -23,6 +23,7 @@ use tonic::transport::server::Connected;
 
 use super::{
     handshakes::{Accepted, Handshakes, Presented},
+    probes::ProbeTimer,
     remote::Remote,
 };
 use crate::connections::{Place, Port};
@@ -168,12 +169,15 @@ pub struct Connection {
     heard: usize,
     /// When the connection is closed if nothing more can be written to it.
     stalled: Option<Pin<Box<Sleep>>>,
+    /// Only a peer's connection has one.
+    probe_timer: Option<ProbeTimer>,
     _place: Place,
 }
 
 impl Connection {
     fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
         let (Silence::AtFirst(limit) | Silence::Ever(limit)) = silence;
+        let probe_timer = remote.is_on_peer_port().then(ProbeTimer::new);
         Self {
             stream,
             remote,
@@ -182,17 +186,26 @@ impl Connection {
             end: Some(Box::pin(tokio::time::sleep(limit))),
             heard: 0,
             stalled: None,
+            probe_timer,
             _place: place,
         }
     }
 
     /// Restarts or ends the limit on silence, after some bytes have arrived.
     fn is_heard(&mut self, bytes: usize) {
+        if let Some(timer) = &mut self.probe_timer {
+            timer.restart();
+        }
         match (self.silence, &mut self.end) {
             (Silence::Ever(limit), Some(end)) => end.as_mut().reset(Instant::now() + limit),
             _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
             _ => self.end = None,
         }
+    }
+
+    /// Whether the other end is a peer that has not answered a probe in time.
+    fn poll_peer_gone(&mut self, cx: &mut Context<'_>) -> bool {
+        self.probe_timer.as_mut().is_some_and(|timer| timer.poll_overdue(cx, self.remote.slowness()))
     }
 
     /// Passes on the result of an operation, but fails a pending one if the host has closed the connection for
@@ -251,6 +264,8 @@ impl AsyncRead for Connection {
                     .bounds()
                     .count(Bound::Handshake, "a connection was closed: it has not begun HTTP in time");
             }
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        } else if self.poll_peer_gone(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         self.unless_closed(cx, read)

@@ -3,6 +3,7 @@
 
 mod handshakes;
 mod incoming;
+mod probes;
 mod remote;
 
 use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, sync::Arc, time::Duration};
@@ -29,21 +30,20 @@ use tonic::{
     service::Routes,
     transport::{Server, server::Connected as _},
 };
-use tower::{Service, ServiceExt as _};
+use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
-use self::incoming::Connection;
+use self::{
+    incoming::Connection,
+    probes::{PEER_KEEP_ALIVE_INTERVAL, PEER_KEEP_ALIVE_TIMEOUT},
+};
 pub use self::{
     incoming::{Incoming, Silence},
     remote::Remote,
 };
-use crate::connections::Port;
+use crate::{connections::Port, slowness::Slowness};
 
 /// Interval at which a silent client's connection is probed, and time limit for the client's answer.
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// Interval at which a silent peer's connection is probed, and time limit for the peer's answer. After their sum, a host that was cut
-/// off no longer counts as connected. Each probe wakes both hosts.
-const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
-const PEER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client or a peer may be connected before it has begun HTTP.
 pub const FIRST_BYTE: Silence = Silence::AtFirst(Duration::from_secs(10));
 /// How long a monitoring connection may be silent.
@@ -181,12 +181,22 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
         .max_concurrent_streams(PEER_STREAMS_MAX)
         .http2_max_header_list_size(header_bytes_max(&incoming).saturating_add(PEER_METADATA_BYTES))
         .http2_keepalive_interval(Some(PEER_KEEP_ALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(PEER_KEEP_ALIVE_TIMEOUT))
+        // Each connection has a shorter limit of its own (`probes`).
+        .http2_keepalive_timeout(Some(Slowness::MAX.scale(PEER_KEEP_ALIVE_TIMEOUT)))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
+        .layer(MapRequestLayer::new(note_slowness))
         .add_routes(routes)
         .serve_with_incoming(incoming.into_stream())
         .await
         .context("the peers' server failed")
+}
+
+/// Tells a peer's connection how slow that peer has found the link.
+fn note_slowness(request: Request<Body>) -> Request<Body> {
+    if let Some(remote) = request.extensions().get::<Remote>() {
+        remote.note_slowness(request.headers());
+    }
+    request
 }
 
 /// Serves metrics and health until the host stops.

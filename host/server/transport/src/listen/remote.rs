@@ -1,10 +1,14 @@
 //! The other end of a connection, as requests see it.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 
+use http::{HeaderMap, HeaderValue, header::USER_AGENT};
 use telegraft_server_base::admission::memory::Account;
 
-use crate::connections::Port;
+use crate::{connections::Port, slowness::Slowness};
 
 /// The other end of a connection. Every gRPC request has it as an extension.
 ///
@@ -16,16 +20,32 @@ pub struct Remote {
     /// The common name of the verified certificate.
     name: Option<Arc<str>>,
     account: Arc<Account>,
+    /// What a peer has said of the link in its first call.
+    slowness: Arc<OnceLock<Slowness>>,
 }
 
 impl Remote {
     pub(super) fn new(address: SocketAddr, port: &Port, name: Option<Arc<str>>) -> Self {
-        Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account() }
+        Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account(), slowness: Arc::default() }
     }
 
     /// Stands for the connection of the calls that a host makes to itself, which count for `account`.
     pub fn of_this_host(account: Arc<Account>) -> Self {
-        Self { address: SocketAddr::from(([0, 0, 0, 0], 0)), is_on_peer_port: false, name: None, account }
+        let address = SocketAddr::from(([0, 0, 0, 0], 0));
+        Self { address, is_on_peer_port: false, name: None, account, slowness: Arc::default() }
+    }
+
+    /// Takes the link's slowness from the headers of a call, if it is the connection's first.
+    pub(super) fn note_slowness(&self, headers: &HeaderMap) {
+        self.slowness.get_or_init(|| {
+            let user_agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
+            Slowness::of_user_agent(&String::from_utf8_lossy(user_agent))
+        });
+    }
+
+    /// The slowness of a peer's link. Until the first call has arrived, any is possible.
+    pub(super) fn slowness(&self) -> Slowness {
+        self.slowness.get().copied().unwrap_or(Slowness::MAX)
     }
 
     /// What the connection holds of the host's memory.
