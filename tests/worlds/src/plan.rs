@@ -175,7 +175,8 @@ pub enum Operation {
     Endure,
     /// Writes now and then to dozens of machines, also through hosts that lack them; may balance them
     Crowd,
-    /// Changes a row of one replica before its machine's last write, and rebuilds it when it has halted
+    /// Changes a row of one replica before its machine's last write, and rebuilds it when it has halted and
+    /// its host has forwarded calls
     Differ,
     /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the cluster
     CloseRoute,
@@ -197,6 +198,8 @@ pub enum Operation {
     Fill,
     /// Does nothing while syncs are slow, on one host or on all, and a leader dies
     SlowElection,
+    /// Does nothing while round trips between hosts take seconds, and a host dies
+    SlowLinks,
     /// Does nothing while a host cannot start a replica, and later another host dies
     BreakReplica,
     /// Does nothing while a host dies soon after each start, and later another one dies
@@ -343,7 +346,7 @@ impl Operation {
                 None
             }
             O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify => None,
-            O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn => None,
+            O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
         }
@@ -380,9 +383,10 @@ impl Operation {
         matches!(self, Self::BreakReplica | Self::DeployBesideBroken | Self::DeferMachine | Self::RunOutOfSpace)
     }
 
-    /// Whether it uses commands that came with feature level 13.
+    /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
+            || self == Self::SlowLinks
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
@@ -397,6 +401,7 @@ impl Operation {
             || self.rolls_back()
             || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas | Self::Differ)
             || matches!(self, Self::SlowElection | Self::DeployBesideBroken | Self::DeferMachine | Self::RollingRestart)
+            || self == Self::SlowLinks
             || self.limits_space()
     }
 

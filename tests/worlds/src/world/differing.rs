@@ -1,17 +1,25 @@
 //! A replica that differs from its machine's last write on. Owns the check that it halts, and no other, whatever fault meets the
-//! comparison.
+//! comparison, and that its host then forwards the machine's calls.
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use telegraft_proto::{kv::PutReply, v1::MachineStatus};
+use prost::Message as _;
+use telegraft_proto::{
+    kv::{GetRequest, PutReply},
+    v1::{MachineStatus, ReadCall, telegraft_client::TelegraftClient},
+};
 
 use super::{
-    clients::{PUT, connect, put},
+    clients::{KEY, PUT, connect, put},
     episode::Episode,
     hosts::{ADMIN_TOKEN, Hosts, data},
-    operator::{Operator, replicas_at},
+    operator::{Operator, as_admin, channel, replicas_at},
 };
 
 const ODD: &str = "odd";
+/// Longer than a host remembers a halt of which it is not reminded.
+const LONG_HALT: Duration = Duration::from_secs(35);
 
 async fn replica_at(host: u8) -> Result<MachineStatus> {
     replicas_at(host).await?.into_iter().find(|one| one.machine == ODD).context("the replica does not run")
@@ -35,6 +43,15 @@ async fn tamper(hosts: &Hosts, host: u8, group: u64) -> Result<()> {
     ensure!(changed == 1, "{changed} rows were changed");
     drop(database);
     hosts.run(host)
+}
+
+/// Reads from the machine at one host, without the library, which would move to another one. Only the message names the
+/// machine, so a host that has all machines looks at it only if it knows of a halt.
+async fn read_at(host: u8) -> Result<()> {
+    let payload = GetRequest { key: KEY.to_owned() }.encode_to_vec().into();
+    let call = ReadCall { machine: ODD.to_owned(), method: "kv.v1.Kv/Get".to_owned(), payload, ..ReadCall::default() };
+    TelegraftClient::new(channel(host).await?).client_query(as_admin(call)?).await?;
+    Ok(())
 }
 
 /// Lets a replica differ during the fault, waits until it has halted, and rebuilds it.
@@ -68,6 +85,10 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
         check_verified(&right, 0).await
     };
     stage.until("a replica that differs is not found", is_found).await?;
+    if stage.one_in(2) {
+        tokio::time::sleep(LONG_HALT).await;
+    }
+    stage.until("a host does not forward calls past its halted replica", async || read_at(wrong).await).await?;
 
     let rebuild = format!("machine rebuild {ODD}");
     stage.until("a replica is not rebuilt", async || operator.at(wrong, &rebuild).await).await?;

@@ -48,6 +48,11 @@ impl Patience {
     pub fn with_sync_time(sync_time: Duration) -> Self {
         Self { attempt: WRITE_TIME_MAX + 6 * sync_time, recovery: RECOVERY + 25 * sync_time }
     }
+
+    /// For a majority whose round trips take so long. Hosts need several to measure their links, and several for each election.
+    pub fn with_round_trip(round_trip: Duration) -> Self {
+        Self { attempt: RECOVERY + 4 * round_trip, recovery: RECOVERY + 30 * round_trip }
+    }
 }
 
 #[derive(Default)]

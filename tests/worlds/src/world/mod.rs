@@ -38,6 +38,7 @@
 //! | `breakage.rs` | replicas that cannot start, and hosts in a crash loop |
 //! | `late_mount.rs` | a disk that is mounted after its host was replaced |
 //! | `elections.rs` | a leader's death on slow disks |
+//! | `slow_links.rs` | round trips of seconds |
 //! | `zones.rs` | machines that are created while a zone restarts |
 //! | `growth.rs` | a machine that outgrows its disks |
 //! | `restarts.rs` | rolling restarts behind a load balancer |
@@ -80,6 +81,7 @@ mod rollouts;
 mod script;
 mod shops;
 mod signals;
+mod slow_links;
 mod stage;
 mod studio;
 mod tabs;
@@ -332,6 +334,7 @@ impl World {
             Operation::BreakReplica => healing().await?.replace_broken(Breakage::Unstartable).await?,
             Operation::CrashLoop => healing().await?.replace_broken(Breakage::CrashLoop).await?,
             Operation::SlowElection => elections::play(episode, operator, &self.idlers).await?,
+            Operation::SlowLinks => slow_links::play(episode, operator).await?,
             Operation::RestartZone => zones::play(episode, operator).await?,
             Operation::DeployBesideBroken => revisions().await?.beside_broken().await?,
             Operation::DeferMachine => revisions().await?.defer().await?,
