@@ -6,28 +6,18 @@ A turn without a write within the time limit counts as null.
 """
 
 import argparse
-import http.client
 import json
-import os
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from launcher import Launcher
+from launcher import CallError, Json, ProgramLauncher
 
 HOSTS = (1, 2, 3)
 SETUP_SECONDS = 60
 RETRY_SECONDS = 0.005
-
-Json = dict[str, Any]
-
-
-class CallError(Exception):
-    """A call has failed, or has had no answer in time."""
 
 
 def succeeds(attempt: Callable[[], object], seconds: float) -> bool:
@@ -46,22 +36,14 @@ def prepare(what: str, attempt: Callable[[], object]) -> None:
         raise SystemExit(f"waited in vain for {what}")
 
 
-class Cluster(Launcher):
+class Cluster(ProgramLauncher):
     """Three hosts with the default settings, and the key-value module."""
-
-    def __init__(self, program: Path, folder: Path, base_port: int) -> None:
-        super().__init__(folder, base_port)
-        self.program = program
 
     def start(self, preload: Path) -> None:
         peers = ",".join(self.address(host, 1) for host in HOSTS)
         for host in HOSTS:
-            data = self.folder / str(host)
-            data.mkdir()
-            listen = [f"--{name}-listen={address}" for name, address in self.listening(host).items()]
-            command = [str(self.program), "serve", f"--data-dir={data}", *listen, "--join", peers]
-            variables = os.environ | {"LD_PRELOAD": str(preload), "SIMULATED_DISK": str(data)}
-            self.launch(host, command, self.folder / f"{host}.log", variables)
+            variables = {"LD_PRELOAD": str(preload), "SIMULATED_DISK": str(self.folder / str(host))}
+            self.start_host(host, ["--join", peers], variables)
         prepare("the hosts to start", lambda: [self.status(host) for host in HOSTS])
         self.run("cluster init")
         prepare("a leader", self.leader)
@@ -69,30 +51,11 @@ class Cluster(Launcher):
         self.run("module activate kv.wasm")
         prepare("a write through each host", lambda: all(self.write(host, SETUP_SECONDS) for host in HOSTS))
 
-    def run(self, line: str) -> None:
-        variables = os.environ | {"TELEGRAFT_HOST": self.address(1)}
-        command = [str(self.program), *line.split()]
-        result = subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
-        if result.returncode != 0:
-            raise SystemExit(f"telegraft {line}: {result.stderr}")
-
-    def call(self, host: int, method: str, request: Json, seconds: float) -> Json:
-        try:
-            with closing(http.client.HTTPConnection(self.address(host), timeout=seconds)) as connection:
-                connection.request("POST", f"/{method}", json.dumps(request), {"content-type": "application/json"})
-                response = connection.getresponse()
-                body = response.read()
-        except (OSError, http.client.HTTPException) as error:
-            raise CallError(method) from error
-        if response.status != http.HTTPStatus.OK:
-            raise CallError(body)
-        return dict(json.loads(body))
-
     def status(self, host: int) -> Json:
-        return self.call(host, "telegraft.v1.Cluster/Status", {}, SETUP_SECONDS)
+        return self.call(host, "telegraft.v1.Cluster/Status", {}, {}, SETUP_SECONDS)
 
     def write(self, host: int, seconds: float) -> bool:
-        self.call(host, "kv.v1.Kv/Put", {"key": "color"}, seconds)
+        self.call(host, "kv.v1.Kv/Put", {"key": "color"}, {}, seconds)
         return True
 
     def leader(self) -> int | None:

@@ -7,22 +7,19 @@ between its writes, so compare the times without a write to that of the phase `h
 """
 
 import argparse
-import http.client
 import itertools
 import json
-import os
 import random
-import subprocess
 import tempfile
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from launcher import Launcher
+from launcher import CallError, Json, ProgramLauncher
 
 HOSTS = (1, 2, 3, 4, 5)
 CHAT = "chat"
@@ -32,12 +29,6 @@ ATTEMPT_SECONDS = 1.0
 CHAT_PAUSE_SECONDS = 0.05
 PATIENCE_SECONDS = 900
 PRELOAD = "examples/libdisk_preload.so"
-
-Json = dict[str, Any]
-
-
-class CallError(Exception):
-    """A call has failed, or has had no answer in time."""
 
 
 def until(what: str, attempt: Callable[[], Any], seconds: float = PATIENCE_SECONDS) -> Any:
@@ -51,20 +42,8 @@ def until(what: str, attempt: Callable[[], Any], seconds: float = PATIENCE_SECON
     raise SystemExit(f"waited in vain for {what}")
 
 
-class Cluster(Launcher):
+class Cluster(ProgramLauncher):
     """The hosts, by their numbers. These need not be their ids."""
-
-    def __init__(self, program: Path, folder: Path, base_port: int) -> None:
-        super().__init__(folder, base_port)
-        self.program = program
-
-    def start_host(self, host: int, flags: list[str], variables: dict[str, str]) -> None:
-        """Starts a host with a new log."""
-        (self.folder / str(host)).mkdir(exist_ok=True)
-        log = self.folder / f"{host}.log"
-        log.unlink(missing_ok=True)
-        listen = [f"--{name}-listen={address}" for name, address in self.listening(host).items()]
-        self.launch(host, [self.program, "serve", f"--data-dir={host}", *listen, *flags], log, os.environ | variables)
 
     def start(self, preload: Path, heal_after: str) -> None:
         flags = ["--join", ",".join(self.address(host, 1) for host in HOSTS), "--heal-after", heal_after]
@@ -73,26 +52,6 @@ class Cluster(Launcher):
         until("the hosts to start", self.statuses)
         self.run("cluster init")
         until("the hosts to join", lambda: all(status.get("machines") for status in self.statuses().values()))
-
-    def run(self, line: str) -> None:
-        variables = os.environ | {"TELEGRAFT_HOST": self.address(1)}
-        command = [str(self.program), *line.split()]
-        ran = subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
-        if ran.returncode != 0:
-            raise SystemExit(f"telegraft {line}: {ran.stderr}")
-
-    def call(self, host: int, method: str, request: Json, metadata: dict[str, str], seconds: float = 10) -> Json:
-        headers = {"content-type": "application/json"} | {f"telegraft-{key}": value for key, value in metadata.items()}
-        try:
-            with closing(http.client.HTTPConnection(self.address(host), timeout=seconds)) as connection:
-                connection.request("POST", f"/{method}", json.dumps(request), headers)
-                response = connection.getresponse()
-                body = response.read()
-        except (OSError, http.client.HTTPException) as error:
-            raise CallError(method) from error
-        if response.status != http.HTTPStatus.OK:
-            raise CallError(body)
-        return dict(json.loads(body))
 
     def statuses(self) -> dict[int, Json]:
         if ended := [host for host, process in self.living.items() if process.poll() is not None]:

@@ -1,14 +1,24 @@
-"""Starts and stops hosts, for the scripts in benches/ and, through a link, those in tests/releases/."""
+"""Starts, calls and stops hosts, for the scripts in benches/ and, through a link, those in tests/releases/."""
 
 import ctypes
+import http.client
+import json
+import os
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 PR_SET_PDEATHSIG = 1
 PRCTL = ctypes.CDLL(None).prctl
+
+Json = dict[str, Any]
+
+
+class CallError(Exception):
+    """A call has failed, or has had no answer in time."""
 
 
 class Launcher:
@@ -56,3 +66,39 @@ class Launcher:
     def kill(self, host: int) -> None:
         self.living[host].kill()
         self.living.pop(host).wait()
+
+
+class ProgramLauncher(Launcher):
+    """Hosts of one program that take their settings from flags, with that program's commands and calls over HTTP."""
+
+    def __init__(self, program: Path, folder: Path, base_port: int) -> None:
+        super().__init__(folder, base_port)
+        self.program = program
+
+    def start_host(self, host: int, flags: list[str], variables: dict[str, str]) -> None:
+        """Starts a host with a new log."""
+        (self.folder / str(host)).mkdir(exist_ok=True)
+        log = self.folder / f"{host}.log"
+        log.unlink(missing_ok=True)
+        listen = [f"--{name}-listen={address}" for name, address in self.listening(host).items()]
+        self.launch(host, [self.program, "serve", f"--data-dir={host}", *listen, *flags], log, os.environ | variables)
+
+    def run(self, line: str) -> None:
+        variables = os.environ | {"TELEGRAFT_HOST": self.address(1)}
+        command = [str(self.program), *line.split()]
+        ran = subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
+        if ran.returncode != 0:
+            raise SystemExit(f"telegraft {line}: {ran.stderr}")
+
+    def call(self, host: int, method: str, request: Json, metadata: dict[str, str], seconds: float = 10) -> Json:
+        headers = {"content-type": "application/json"} | {f"telegraft-{key}": value for key, value in metadata.items()}
+        try:
+            with closing(http.client.HTTPConnection(self.address(host), timeout=seconds)) as connection:
+                connection.request("POST", f"/{method}", json.dumps(request), headers)
+                response = connection.getresponse()
+                body = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise CallError(method) from error
+        if response.status != http.HTTPStatus.OK:
+            raise CallError(body)
+        return dict(json.loads(body))
