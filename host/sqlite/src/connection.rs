@@ -34,6 +34,7 @@ use crate::{
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
     footprint::Reserve,
+    heap::turn_off_lookaside,
     limits::SqlLimits,
     lookups::Key,
     marks::Used,
@@ -212,6 +213,7 @@ impl Database {
     fn open_wal(path: &Path, flags: OpenFlags) -> rusqlite::Result<Database> {
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
+        turn_off_lookaside(&conn)?;
         checksums::reserve(&conn);
         conn.pragma_update(None, "journal_mode", "WAL")?;
         conn.pragma_update(None, "synchronous", "NORMAL")?;
@@ -223,6 +225,7 @@ impl Database {
     pub fn open_aside(path: &Path) -> rusqlite::Result<Database> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
+        turn_off_lookaside(&conn)?;
         // Check the result: a file that stayed in WAL mode would keep a part of its data in another file.
         conn.pragma_update_and_check(None, "journal_mode", "MEMORY", |row| match &*row.get::<_, String>(0)? {
             "memory" => Ok(()),

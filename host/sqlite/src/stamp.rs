@@ -16,7 +16,10 @@ use rusqlite::{
 };
 use sha2::{Digest as _, Sha256};
 
-use crate::answer::{Answer, as_function_error};
+use crate::{
+    answer::{Answer, as_function_error},
+    heap::turn_off_lookaside,
+};
 
 /// The time and entropy that a guest's call takes from its entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -163,6 +166,8 @@ impl Inner {
 fn private_connection() -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_MEMORY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = Connection::open_with_flags(":memory:", flags)?;
+    // Its long blocks count toward a write's memory, and a text that grows gets its sizes from that of its first block.
+    turn_off_lookaside(&conn)?;
     conn.set_prepared_statement_cache_capacity(64);
     Ok(conn)
 }
