@@ -16,8 +16,10 @@ pub(crate) const SHORT_BYTES_MAX: i64 = 128 << 10;
 const REGISTER_BYTES: i64 = 96;
 /// The longest key, which an open cursor saves when its index changes, in bytes.
 pub(crate) const CURSOR_KEY_BYTES: i64 = 8 << 10;
+/// A cursor without that key and without its columns, in bytes.
+pub(crate) const CURSOR_BLOCK_BYTES: i64 = 1 << 10;
 /// A cursor with that key, in bytes.
-const CURSOR_BYTES: i64 = CURSOR_KEY_BYTES + (1 << 10);
+const CURSOR_BYTES: i64 = CURSOR_KEY_BYTES + CURSOR_BLOCK_BYTES;
 /// What a cursor has for each column of its table, in bytes.
 const COLUMN_BYTES: i64 = 8;
 /// Number of documents that the JSON functions of a program keep, each as a text and in parsed form.
@@ -34,6 +36,8 @@ pub(crate) struct Footprint {
     built: i64,
     /// Bytes that do not depend on the reach.
     fixed: i64,
+    /// Number of registers that its widest `Copy` fills in one step.
+    widest_copy: i64,
 }
 
 /// A set of registers or cursors.
@@ -79,13 +83,21 @@ pub(crate) fn block_bytes(length: i64, is_built: bool) -> i64 {
     (if is_built { 2 * length } else { length }).min(SHORT_BYTES_MAX)
 }
 
+/// What the cursors that a program opens for reading have for their columns, in bytes.
+pub(crate) fn column_bytes(program: Program<'_>) -> i64 {
+    let openings = program.instructions.iter().filter(|instruction| instruction.opcode == op::OPEN_READ);
+    openings.map(|opening| i64::from(opening.number().unwrap_or(0)) * COLUMN_BYTES).sum()
+}
+
 impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
     pub(crate) fn of(program: Program<'_>) -> Self {
         let Program { instructions, registers, cursors } = program;
         let [values, built] = filled(program);
         let mut read = Places::new(cursors);
-        let mut fixed = i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES;
+        let mut fixed =
+            i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES + column_bytes(program);
+        let mut widest_copy = 0;
         let mut calls = 0;
         let mut documents = 0;
         for instruction in instructions {
@@ -95,7 +107,7 @@ impl Footprint {
                 // A cursor caches a value too.
                 op::COLUMN => read.fill(p1, 1),
                 op::V_OPEN => documents += 1,
-                op::OPEN_READ => fixed += i64::from(instruction.number().unwrap_or(0)) * COLUMN_BYTES,
+                op::COPY => widest_copy = widest_copy.max(instruction.filled().1.into()),
                 op::SORTER_OPEN => fixed += SHORT_BYTES_MAX,
                 op::BLOB => fixed += i64::from(p1).min(SHORT_BYTES_MAX),
                 _ => fixed += instruction.text().map_or(0, |text| (text.count_bytes() as u64).cast_signed()),
@@ -104,7 +116,7 @@ impl Footprint {
             fixed += 1;
         }
         documents += DOCUMENTS_CACHED.min(calls);
-        Self { values: values.count + read.count + 2 * documents, built: built.count + documents, fixed }
+        Self { values: values.count + read.count + 2 * documents, built: built.count + documents, fixed, widest_copy }
     }
 
     /// Its bytes within this reach.
@@ -123,6 +135,7 @@ impl Footprint {
             values: self.values.max(other.values),
             built: self.built.max(other.built),
             fixed: self.fixed.max(other.fixed),
+            widest_copy: self.widest_copy.max(other.widest_copy),
         }
     }
 }
@@ -187,6 +200,16 @@ impl Reserve {
     /// The part of its largest subprogram.
     pub(crate) fn called_bytes(self, reach: i32) -> i64 {
         self.called.unwrap_or_default().bytes(reach)
+    }
+
+    /// The part of its largest subprogram, without any value.
+    pub(crate) fn called_fixed_bytes(self) -> i64 {
+        self.called.unwrap_or_default().fixed
+    }
+
+    /// The most bytes that a subprogram copies in one step.
+    pub(crate) fn called_copy_bytes(self, reach: i32) -> i64 {
+        self.called.unwrap_or_default().widest_copy * block_bytes(reach.into(), false)
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.

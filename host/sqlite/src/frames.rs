@@ -11,7 +11,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | `registers` | what the registers and cursors of a frame hold now |
-//! | `paths` | how much a program can load before SQLite next calls the host |
+//! | `paths` | how much a subprogram can load on its way out, where SQLite does not call the host |
 //! | `outline` | the bytes of one frame, from these two |
 //! | `measurement` | the sum over all frames, kept current as they begin and end |
 
@@ -31,15 +31,23 @@ use std::{
 
 use rusqlite::{Connection, ffi};
 
-pub(crate) use self::measurement::{Measurement, STEPS_PER_MEASUREMENT};
-use crate::{budget, footprint::Footprint, vdbe::Vdbe};
+pub(crate) use self::measurement::{Measurement, Method, STEPS_PER_MEASUREMENT};
+use crate::{
+    budget,
+    footprint::Footprint,
+    vdbe::{Instruction, Vdbe, probes},
+};
 
 /// What SQLite's own statements within DDL may hold without counting, in bytes. It is more than those need that read the schema,
 /// which depend on the connection's history. Decides results.
 const INNER_BYTES_FREE: i64 = 4 << 20;
 
 /// The frames of one run of a statement.
-pub(crate) struct Frames(RefCell<Count>);
+pub(crate) struct Frames<'m> {
+    count: RefCell<Count>,
+    /// Is told the VM steps that each probe adds, so that the guest does not pay for them.
+    add_host_steps: &'m dyn Fn(i64),
+}
 
 struct Count {
     reach: i32,
@@ -49,15 +57,21 @@ struct Count {
     frames: BTreeSet<usize>,
     /// Bytes of the largest of SQLite's own statements, such as the check of a new column's constraint.
     inner_bytes: i64,
+    /// The estimate of the guest's statement with the frames that it has so far.
     estimated_bytes: i64,
     measurement: Option<Measurement>,
     /// What the budget has been told.
     counted_bytes: i64,
 }
 
-impl Frames {
+impl<'m> Frames<'m> {
     /// Prepares the count for a statement with this reach, whose estimate is `reserved_bytes` before it runs.
-    pub(crate) fn new(reach: i32, reserved_bytes: i64, measurement: Option<Measurement>) -> Self {
+    pub(crate) fn new(
+        reach: i32,
+        reserved_bytes: i64,
+        measurement: Option<Measurement>,
+        add_host_steps: &'m dyn Fn(i64),
+    ) -> Self {
         let mut count = Count {
             reach,
             statement: ptr::null_mut(),
@@ -68,15 +82,15 @@ impl Frames {
             counted_bytes: 0,
         };
         count.counted_bytes = count.lower_bytes();
-        Self(RefCell::new(count))
+        Self { count: RefCell::new(count), add_host_steps }
     }
 
     /// The bytes that count now. The budget must begin with them.
     pub(crate) fn counted_bytes(&self) -> i64 {
-        self.0.borrow().counted_bytes
+        self.count.borrow().counted_bytes
     }
 
-    /// Calls `run`, which steps through the statement. Interrupts it if a program begins that exceeds the bound.
+    /// Calls `run`, which steps through the statement. Interrupts it if a frame or a load would exceed the bound.
     pub(crate) fn traced<T>(&self, conn: &Connection, run: impl FnOnce() -> T) -> T {
         /// Ends the trace, also in a panic.
         struct End<'c>(&'c Connection);
@@ -89,14 +103,14 @@ impl Frames {
         let _end = End(conn);
         let frames = ptr::from_ref(self).cast_mut().cast();
         // SAFETY: the connection is open, and `self` outlives the trace.
-        unsafe { ffi::sqlite3_trace_v2(conn.handle(), ffi::SQLITE_TRACE_STMT, Some(program_begins), frames) };
+        unsafe { ffi::sqlite3_trace_v2(conn.handle(), ffi::SQLITE_TRACE_STMT, Some(on_trace), frames) };
         run()
     }
 
-    /// Measures the frames again. Returns whether the statement is still within its bound. With a measurement, SQLite's progress
+    /// Measures the frames again. Returns whether the statement is still within its bound. With sampling, SQLite's progress
     /// handler must call this every [`STEPS_PER_MEASUREMENT`], within [`Frames::traced`].
     pub(crate) fn measure(&self) -> bool {
-        let count = &mut *self.0.borrow_mut();
+        let count = &mut *self.count.borrow_mut();
         // SQLite also calls the handler after the statement has ended, when its frames are gone.
         // SAFETY: the statement is null, which is not busy, or the one that is being traced.
         if unsafe { ffi::sqlite3_stmt_busy(count.statement) } == 0 {
@@ -113,7 +127,8 @@ impl Frames {
 impl Count {
     fn lower_bytes(&self) -> i64 {
         let measured_bytes = self.measurement.as_ref().and_then(Measurement::bytes);
-        measured_bytes.map_or(self.estimated_bytes, |bytes| bytes.min(self.estimated_bytes))
+        let frames_bytes = measured_bytes.map_or(self.estimated_bytes, |bytes| bytes.min(self.estimated_bytes));
+        frames_bytes + self.inner_bytes - INNER_BYTES_FREE
     }
 
     /// Returns whether the statement is still within its bound.
@@ -138,10 +153,10 @@ impl Count {
         let estimate = || Footprint::of(vdbe.program()).bytes(reach);
         if self.statement.is_null() {
             self.statement = statement;
+            self.measurement.take_if(|measurement| !measurement.fits(vdbe.program()));
         } else if self.statement != statement {
-            let more_bytes = (estimate() - self.inner_bytes).max(0);
-            self.inner_bytes += more_bytes;
-            self.estimated_bytes += more_bytes;
+            // SQLite compiles and starts its own statement within one step, so no probes can be inserted into it.
+            self.inner_bytes = self.inner_bytes.max(estimate());
             return;
         } else if self.frames.insert(vdbe.first_register().addr()) {
             self.estimated_bytes += estimate();
@@ -151,20 +166,35 @@ impl Count {
             unsafe { measurement.begin_frame(vdbe, self.estimated_bytes) };
         }
     }
+
+    /// Counts the load that a probe announces.
+    ///
+    /// # Safety
+    ///
+    /// `vdbe` is the guest's statement, which waits for this call.
+    unsafe fn load(&mut self, vdbe: &Vdbe, load: &Instruction) {
+        if let Some(measurement) = &mut self.measurement {
+            // SAFETY: the caller ensures it, and the measurement has seen only this run.
+            unsafe { measurement.allow_load(vdbe, load, self.estimated_bytes) };
+        }
+    }
 }
 
-unsafe extern "C" fn program_begins(
-    _event: c_uint,
-    frames: *mut c_void,
-    statement: *mut c_void,
-    _text: *mut c_void,
-) -> c_int {
+/// SQLite's trace callback. It is called when a program begins, and at each probe.
+unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *mut c_void, text: *mut c_void) -> c_int {
     // SAFETY: SQLite passes the pointer from `traced`, and a statement that waits for this call, so its connection is open.
     unsafe {
-        let mut count = (*frames.cast::<Frames>()).0.borrow_mut();
-        count.begin(statement.cast());
+        let frames = &*frames.cast::<Frames<'_>>();
+        let vdbe = &*statement.cast::<Vdbe>();
+        let mut count = frames.count.borrow_mut();
+        if let Some(load) = probes::reported_load(vdbe, text) {
+            (frames.add_host_steps)(probes::STEPS_PER_PROBE);
+            count.load(vdbe, load);
+        } else {
+            count.begin(statement.cast());
+        }
         if !count.tell_budget() {
-            // SQLite notices this before it begins another frame, and forgets it with the statement.
+            // SQLite notices this at its next check, at the latest before another frame, and forgets it with the statement.
             ffi::sqlite3_interrupt(ffi::sqlite3_db_handle(statement.cast()));
         }
     }

@@ -23,9 +23,9 @@
 //! |---|---|
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `postponed` | the words of long texts, which enter their index after the statement |
-//! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
+//! | `stack`, `heap` | the stack that a guest's SQL needs; how SQLite allocates and frees memory |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
-//! | `vdbe`, `lengths`, `footprint` | SQLite's compiled programs; how long their values can be; the memory that one can hold |
+//! | `vdbe`, `lengths`, `footprint` | SQLite's compiled programs, and probes in them; how long their values can be; the memory that one can hold |
 //! | `budget`, `temporary`, `frames` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | `image`, `watched` | a database file that does not change; which chunks of a file are written, and overlays |

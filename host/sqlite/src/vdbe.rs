@@ -4,10 +4,13 @@
 
 #![allow(unsafe_code, reason = "SQLite has no interface to these structures")]
 
+pub(crate) mod probes;
+
 use std::{
     ffi::{CStr, c_char, c_int, c_void},
     ops::RangeInclusive,
-    ptr, slice,
+    ptr::{self, NonNull},
+    slice,
 };
 
 use rusqlite::{Connection, ffi};
@@ -74,21 +77,32 @@ struct FunctionCall {
     result: *const c_void,
     function: *const FuncDef,
     links: [*const c_void; 2],
-    state: [c_int; 2],
+    /// The address of the instruction that makes the call.
+    address: c_int,
+    error: c_int,
     flags: [u8; 2],
     arguments: u16,
 }
 
 /// The beginning of `FuncDef`.
 #[repr(C)]
-struct FuncDef {
+pub(crate) struct FuncDef {
     arguments: i16,
     flags: u32,
     links: [*const c_void; 6],
     name: *const c_char,
 }
 
+impl FuncDef {
+    /// The function's name, as it was registered.
+    pub(crate) fn name(&self) -> &CStr {
+        // SAFETY: only SQLite makes this structure, and a function's name lasts as long as the function.
+        unsafe { CStr::from_ptr(self.name) }
+    }
+}
+
 /// `VdbeOp`.
+#[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Instruction {
     pub(crate) opcode: u8,
@@ -98,6 +112,7 @@ pub(crate) struct Instruction {
     p4: Operand,
 }
 
+#[derive(Clone, Copy)]
 #[repr(C)]
 union Operand {
     number: c_int,
@@ -214,7 +229,7 @@ impl Instruction {
         // SAFETY: the kind says what the operand is. A function and its name last as long as the connection.
         (self.p4_kind == P4_FUNCCTX).then(|| unsafe {
             let call = &*self.p4.pointer.cast::<FunctionCall>();
-            (CStr::from_ptr((*call.function).name), c_int::from(call.arguments))
+            ((*call.function).name(), c_int::from(call.arguments))
         })
     }
 
@@ -232,28 +247,36 @@ impl Instruction {
 }
 
 /// Reads the program of the statement that was last compiled from `sql`, which must still exist. `read` must not use the
-/// connection. rusqlite does not pass on a statement's address, so this searches for its text.
+/// connection.
 pub(crate) fn read_compiled<T>(conn: &Connection, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Option<T> {
+    let statement = find_compiled(conn, sql)?;
+    // SAFETY: a `sqlite3_stmt` is a `Vdbe`, and nothing uses the connection while it is read.
+    Some(read(unsafe { statement.cast::<Vdbe>().as_ref() }.program()))
+}
+
+/// The statement that was last compiled from `sql`. rusqlite does not pass on a statement's address, so this searches for its text.
+fn find_compiled(conn: &Connection, sql: &str) -> Option<NonNull<ffi::sqlite3_stmt>> {
     // rusqlite trims the text, and SQLite keeps it up to the end of its first statement.
     let sql = sql.trim().as_bytes();
     let mut statement = ptr::null_mut();
-    let mut found = None;
-    let mut longest = 0;
+    let mut best_match = None;
+    let mut matched_bytes = 0;
     // SAFETY: the connection is open, and none of its statements changes meanwhile. The newest one comes first.
     unsafe {
-        while longest < sql.len() {
+        while matched_bytes < sql.len() {
             statement = ffi::sqlite3_next_stmt(conn.handle(), statement);
             if statement.is_null() {
                 break;
             }
             let text = ffi::sqlite3_sql(statement);
             let text = if text.is_null() { &[][..] } else { CStr::from_ptr(text).to_bytes() };
-            if text.len() > longest && sql.starts_with(text) {
-                (found, longest) = (Some(statement), text.len());
+            if text.len() > matched_bytes && sql.starts_with(text) {
+                best_match = NonNull::new(statement);
+                matched_bytes = text.len();
             }
         }
-        found.map(|statement| read((*statement.cast::<Vdbe>()).program()))
     }
+    best_match
 }
 
 #[cfg(test)]

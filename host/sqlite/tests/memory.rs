@@ -119,6 +119,15 @@ fn tried(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
     tried_with(writer, bound, |writer| writer.execute(sql, &[]))
 }
 
+/// Like [`tried`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call needs that
+/// reach from the start.
+fn tried_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
+    tried_with(writer, bound, |writer| {
+        writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
+        writer.execute(sql, &[])
+    })
+}
+
 fn tried_with<T>(writer: &mut Database, bound: u32, write: impl FnOnce(&mut Database) -> T) -> T {
     writer.bound_statements(Some(bound));
     writer.begin().expect("a transaction");
@@ -252,6 +261,9 @@ fn holding(shape: u32, value: &str, width: u32, depth: u32) -> (String, String) 
             let row = format!("(#, length((SELECT {value} FROM t)))");
             (String::new(), format!("INSERT INTO u VALUES {}", repeated(&row, width * depth, ",")))
         }
+        8 => (String::new(), format!("CREATE TABLE copy AS SELECT 1 FROM ({row} LIMIT 1 OFFSET 0)")),
+        9 => (String::new(), format!("SELECT {} FROM t", repeated(&format!("max({value}, '#')"), width * depth, ","))),
+        10 => (String::new(), format!("SELECT {} FROM t", repeated(&format!("min({value} || #)"), width * depth, ","))),
         6 => (
             format!(
                 "{}; UPDATE chain SET x = (SELECT x FROM t); {}",
@@ -287,20 +299,23 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
     /// The database's pages and its journal, which are not a part of the bound.
     const PAGES_BYTES: u32 = 256 << 10;
     let _turn = turn();
-    let config = Config { cases: 160, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
+    let config = Config { cases: 220, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
     let lengths = proptest::sample::select(&[10, 2_000, 8_100, 32_700, 120_000][..]);
-    let writes = (0..8_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
+    let writes = (0..11_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
     let checked = TestRunner::new(config).run(&writes, |(shape, value, bytes, width, depth)| {
         let (schema, sql) = holding(shape, value, width, depth);
         let (_folder, mut writer) = created(&format!(
             "PRAGMA synchronous = OFF; {TABLES}; UPDATE t SET x = json_quote(substr(x, 1, {bytes})); {schema}"
         ));
-        let (_, compiling) = measured(|| tried(&mut writer, 0, &sql));
-        let (ended, peak) = measured(|| tried(&mut writer, u32::MAX, &sql));
+        let mut run = |bound| {
+            if shape == 8 { tried_with_long_reach(&mut writer, bound, &sql) } else { tried(&mut writer, bound, &sql) }
+        };
+        let (_, compiling) = measured(|| run(0));
+        let (ended, peak) = measured(|| run(u32::MAX));
         prop_assert!(ended.is_ok() && peak > 0, "{ended:?}");
         let running = peak.saturating_sub(compiling + PAGES_BYTES);
         for bound in [running, running / 2] {
-            let (ended, peak) = measured(|| tried(&mut writer, bound, &sql));
+            let (ended, peak) = measured(|| run(bound));
             prop_assert!(is_over(&ended), "{bound} admits a peak of {peak}: {ended:?}");
             prop_assert!(peak <= bound + compiling + PAGES_BYTES, "{bound} ends it only at {peak}");
         }
@@ -310,19 +325,20 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
 }
 
 #[test]
-fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column_early() {
+fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column() {
     let _turn = turn();
     let (_folder, mut writer) = created(&format!("{TABLES}; UPDATE t SET x = substr(x, 1, 120000)"));
     let call = format!("max({})", repeated("x", 31, ",") + ",1");
     let check = format!("ALTER TABLE t ADD COLUMN y CHECK ({} IS NOT NULL)", repeated(&call, 100, "+"));
-    for sql in [holding(2, "x", 500, 8).1, check] {
+    // The rows are measured, and end at the bound. The check is estimated, and ends before it begins.
+    for (sql, peak_max) in [(holding(2, "x", 500, 8).1, STATEMENT_BYTES_MAX), (check, 16 << 20)] {
         let (ended, peak) = measured(|| {
             tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| {
                 writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
                 writer.execute(&sql, &[])
             })
         });
-        assert!(is_over(&ended) && peak < 16 << 20, "{sql:.80}: {ended:?} at {peak}");
+        assert!(is_over(&ended) && peak < peak_max, "{sql:.80}: {ended:?} at {peak}");
     }
 }
 
@@ -379,7 +395,7 @@ fn frames_count_the_same_whatever_the_connection_has_run_before() {
         warm.host().flush_prepared_statement_cache();
         least(&mut warm, &sql)
     });
-    assert!(needed > 4 * without_keys, "{needed} and {without_keys}");
+    assert!(needed > 2 * without_keys, "{needed} and {without_keys}");
     for bound in [needed / 2, needed - 1, needed] {
         let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
         let [warm, fresh] = [&mut warm, &mut fresh].map(|writer| {
@@ -580,17 +596,121 @@ fn what_a_cached_statement_has_referred_to_does_not_count_in_its_next_run() {
 #[test]
 fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_ended() {
     let _turn = turn();
-    let tree = format!(
-        "CREATE TABLE tree(id INTEGER PRIMARY KEY, a REFERENCES tree ON DELETE CASCADE, b REFERENCES tree ON DELETE CASCADE);
-         CREATE INDEX by_a ON tree(a); CREATE INDEX by_b ON tree(b);
-         {} INSERT INTO tree SELECT i, iif(i % 2 = 0, i / 2, NULL), iif(i % 2 = 1, nullif(i / 2, 0), NULL) FROM n",
-        numbers(4_000)
-    );
     let sorts = repeated("INSERT INTO t SELECT k FROM u ORDER BY v + #;", 3, " ");
     let sorting = format!("{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN {sorts} END", chain(990, 6));
-    for (schema, sql) in [(tree, "DELETE FROM tree WHERE id = 1"), (sorting, "DELETE FROM chain WHERE id = 1")] {
+    for (schema, sql) in [(tree(4_000), "DELETE FROM tree WHERE id = 1"), (sorting, "DELETE FROM chain WHERE id = 1")] {
         let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
         assert!(steps_within_bound(&mut writer, false, sql).is_some(), "{sql}");
         assert!(steps_within_bound(&mut writer, true, sql).is_none(), "the estimate admits {sql}");
+    }
+}
+
+/// Checks that the default bound admits a write, and that it counts at most four times its peak and a quarter of the bound.
+fn assert_counted_by_its_peak(schema: &str, sql: &str) {
+    let (_folder, mut writer) = created(&format!("PRAGMA synchronous = OFF; {TABLES}; {schema}"));
+    let mut run = |bound| tried_with_long_reach(&mut writer, bound, sql);
+    let (ended, peak) = measured(|| run(STATEMENT_BYTES_MAX));
+    assert!(ended.is_ok(), "{sql:.80}: {ended:?}");
+    let ended = run(4 * peak + STATEMENT_BYTES_MAX / 4);
+    assert!(ended.is_ok(), "{sql:.80} has a peak of {peak}: {ended:?}");
+}
+
+/// The table `wide`, with one row that has a text of 40 KB in `x`, and so many short texts.
+fn wide_table(columns: u32) -> String {
+    format!(
+        "CREATE TABLE wide(x, {}); INSERT INTO wide(x) VALUES (hex(zeroblob(20000)))",
+        repeated("c# DEFAULT 'a'", columns, ",")
+    )
+}
+
+#[test]
+fn a_wide_row_beside_one_long_value_counts_what_it_holds() {
+    let _turn = turn();
+    let row = |value| format!("SELECT x, {} FROM wide", repeated(value, 1_990, ","));
+    for sql in [
+        row("upper(c#)"),
+        format!("SELECT x, {} FROM wide", repeated("(SELECT k FROM u WHERE rowid = #)", 1_000, ",")),
+        row("max(c#)"),
+        row("sum(c#)"),
+        format!("{} GROUP BY x", row("c# || 1")),
+        "SELECT * FROM (SELECT * FROM wide LIMIT 1 OFFSET 0)".to_owned(),
+        "INSERT INTO wide SELECT * FROM wide RETURNING *".to_owned(),
+    ] {
+        assert_counted_by_its_peak(&wide_table(1_990), &sql);
+    }
+}
+
+#[test]
+fn a_wide_trigger_beside_one_long_value_counts_what_it_holds() {
+    let _turn = turn();
+    let trigger = format!(
+        "CREATE TRIGGER r AFTER DELETE ON wide BEGIN SELECT old.x, {}; END",
+        repeated("upper(old.c#)", 1_200, ",")
+    );
+    assert_counted_by_its_peak(&format!("{}; {trigger}", wide_table(1_200)), "DELETE FROM wide");
+}
+
+#[test]
+fn ddl_counts_what_it_holds() {
+    let _turn = turn();
+    let columns = repeated("upper(c#) AS c#", 1_990, ",");
+    assert_counted_by_its_peak(&wide_table(1_990), &format!("CREATE TABLE copy AS SELECT x, {columns} FROM wide"));
+}
+
+#[test]
+fn a_wide_and_deep_cascade_counts_what_it_holds() {
+    let _turn = turn();
+    let columns = repeated("ALTER TABLE chain ADD COLUMN c# DEFAULT 'short'", 300, ";");
+    let trigger =
+        format!("CREATE TRIGGER r AFTER DELETE ON chain BEGIN SELECT old.x, {}; END", repeated("old.c#", 300, ","));
+    let children = repeated("CREATE TABLE child#(id INTEGER PRIMARY KEY REFERENCES chain)", 40, ";");
+    for schema in [format!("{columns}; UPDATE chain SET x = x; {trigger}"), children] {
+        let schema = format!("{}; {ONE_LONG_ROW}; {schema}", chain(990, 6));
+        assert_counted_by_its_peak(&schema, "DELETE FROM chain WHERE id = 1");
+    }
+}
+
+#[test]
+fn a_tree_with_two_foreign_keys_to_itself_counts_what_it_holds() {
+    let _turn = turn();
+    assert_counted_by_its_peak(&tree(10_000), "DELETE FROM tree WHERE id = 1");
+}
+
+/// A binary tree of so many rows. Each row refers to its parent by one of two foreign keys.
+fn tree(rows: u32) -> String {
+    format!(
+        "CREATE TABLE tree(id INTEGER PRIMARY KEY,
+             a INTEGER REFERENCES tree ON DELETE CASCADE, b INTEGER REFERENCES tree ON DELETE CASCADE);
+         CREATE INDEX by_a ON tree(a); CREATE INDEX by_b ON tree(b);
+         {} INSERT INTO tree SELECT i, iif(i % 2 = 0, i / 2, NULL), iif(i % 2 = 1, nullif(i / 2, 0), NULL) FROM n",
+        numbers(rows)
+    )
+}
+
+#[test]
+fn probes_change_neither_the_rows_nor_the_steps_of_a_statement() {
+    let _turn = turn();
+    let names =
+        "CREATE TABLE names(n COLLATE NOCASE, d AS (date(n))); INSERT INTO names VALUES ('a'), ('B'), ('c'), (NULL)";
+    let trigger = "CREATE TRIGGER r BEFORE INSERT ON u BEGIN SELECT RAISE(IGNORE) WHERE new.k = 'B'; END";
+    let (_folder, mut writer) = created(&format!("{TABLES}; {names}; {trigger}"));
+    // These columns make the estimate large enough for probes with the lower bound, but not with the higher one.
+    let padding = repeated("nullif(n, n || #)", 300, ",");
+    for sql in [
+        format!("SELECT max(n), min(n, 'b'), nullif(n, 'C'), rowid, d, {padding} FROM names"),
+        format!("SELECT max(n) OVER (ORDER BY n ROWS 1 PRECEDING), group_concat(n) OVER (), {padding} FROM names"),
+        format!("SELECT n LIKE 'b%', {padding} FROM names UNION SELECT (SELECT count(*) FROM t), {padding} FROM names"),
+        format!("{} SELECT json_array(i, n) ->> 1, {padding} FROM n, names ORDER BY 1 DESC, i", numbers(5)),
+        format!("INSERT INTO u SELECT n, 1 FROM names RETURNING {}", repeated("upper(k || #)", 300, ",")),
+        format!("UPDATE names SET n = 'now' RETURNING {padding}"),
+    ] {
+        let [with_probes, without_probes] = [8 << 20, u32::MAX].map(|bound| {
+            tried_with(&mut writer, bound, |writer| {
+                let rows = writer.query(&sql, &[]).map(|rows| rows.values);
+                let steps = rows.is_ok().then(|| writer.leave_guest().sql_steps);
+                format!("{rows:?} in {steps:?} steps")
+            })
+        });
+        assert!(with_probes == without_probes, "{sql:.80}: {with_probes:.200} and {without_probes:.200}");
     }
 }

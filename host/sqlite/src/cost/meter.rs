@@ -27,6 +27,8 @@ pub(crate) struct Meter {
     ticks: AtomicI64,
     /// Number of further ticks that do not count ([`super::pages`]).
     skipped: AtomicI64,
+    /// Number of VM steps that the host has added to the statement's program, and that the guest does not pay for.
+    host_steps: AtomicI64,
     charged: AtomicI64,
     steps_max: AtomicI64,
     /// Bytes that this thread had written to temporary files when counting began.
@@ -73,6 +75,7 @@ impl Meter {
         self.written.store(temporary::written(), Relaxed);
         self.ticks.store(0, Relaxed);
         self.skipped.store(0, Relaxed);
+        self.host_steps.store(0, Relaxed);
         self.charged.store(0, Relaxed);
         self.exhausted.store(false, Relaxed);
         self.over_at_tick.store(false, Relaxed);
@@ -102,6 +105,23 @@ impl Meter {
     /// Leaves out the statement's next `ticks`.
     pub(crate) fn skip(&self, ticks: i64) {
         self.skipped.fetch_add(ticks, Relaxed);
+    }
+
+    /// Notes that the next `steps` VM steps are the host's own. A tick is left out as soon as the first of its steps is noted, so
+    /// that the ticks never count more than the guest's steps.
+    pub(crate) fn add_host_steps(&self, steps: i64) {
+        let ticks_for = |steps: i64| (steps + STEPS_PER_TICK - 1) / STEPS_PER_TICK;
+        let earlier_steps = self.host_steps();
+        self.host_steps.store(earlier_steps + steps, Relaxed);
+        let more_ticks = ticks_for(earlier_steps + steps) - ticks_for(earlier_steps);
+        if more_ticks > 0 {
+            self.skip(more_ticks);
+        }
+    }
+
+    /// The sum of all [`Meter::add_host_steps`] since counting began.
+    pub(crate) fn host_steps(&self) -> i64 {
+        self.host_steps.load(Relaxed)
     }
 
     /// What each VM step of the statement costs.

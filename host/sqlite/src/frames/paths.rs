@@ -1,20 +1,12 @@
-//! Finds how many bytes a program can load without passing a *check*: an instruction at which SQLite may call the progress
-//! handler. Every loop has one, but a sequence of columns or subqueries has none, however long it is. Nothing can measure or stop
-//! such a path, so it counts beforehand.
+//! Finds how many bytes a subprogram can load on its way out: from the return of a subprogram that it has called to its own end,
+//! without passing a *check*. A check is an instruction at which SQLite may call the progress handler. All levels of a cascade can
+//! end along such paths, one after the other, and nothing can measure or stop them. So each level counts its path beforehand.
 //!
 //! The instructions and the jumps between them are a graph, without the jumps that leave a check. The result is its heaviest path.
 
 use std::{collections::BTreeMap, ffi::c_int};
 
 use crate::vdbe::{Instruction, Program, op};
-
-/// The paths to consider.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Paths {
-    All,
-    /// Those from the return of a subprogram to the program's end. A whole cascade can end along these without a check.
-    FromReturnToEnd,
-}
 
 /// The places to which an instruction can jump by the address in a register. One node stands for each set of them, so that the
 /// number of edges stays proportional to the program.
@@ -167,13 +159,13 @@ fn coroutines(program: Program<'_>) -> BTreeMap<c_int, Coroutine> {
     coroutines
 }
 
-/// The most bytes that one of these paths loads, if each instruction loads so many.
-pub(super) fn heaviest(program: Program<'_>, loaded_bytes: &[i64], paths: Paths) -> i64 {
+/// The most bytes that the program loads on its way out. `loaded_bytes` has what each instruction loads.
+pub(super) fn heaviest_exit(program: Program<'_>, loaded_bytes: &[i64]) -> i64 {
     let graph = Graph::of(program);
     // An instruction that runs again replaces what it has loaded, so no path loads more than all instructions together.
     let Some(sorted) = graph.sorted() else { return loaded_bytes.iter().sum() };
     // For each node, the most bytes that a path has loaded when it arrives there.
-    let mut arriving_bytes: Vec<Option<i64>> = vec![(paths == Paths::All).then_some(0); graph.successors.len()];
+    let mut arriving_bytes: Vec<Option<i64>> = vec![None; graph.successors.len()];
     for (address, instruction) in program.instructions.iter().enumerate() {
         if instruction.opcode == op::PROGRAM {
             // The second operand is where `RAISE(IGNORE)` continues.
@@ -188,7 +180,7 @@ pub(super) fn heaviest(program: Program<'_>, loaded_bytes: &[i64], paths: Paths)
     for node in sorted {
         let Some(before) = arriving_bytes[node] else { continue };
         let after = before + loaded_bytes.get(node).unwrap_or(&0);
-        if paths == Paths::All || program.instructions.get(node).is_some_and(|last| last.opcode == op::HALT) {
+        if program.instructions.get(node).is_some_and(|last| last.opcode == op::HALT) {
             most_bytes = most_bytes.max(after);
         }
         for successor in &graph.successors[node] {
@@ -205,33 +197,34 @@ mod tests {
     use super::*;
     use crate::vdbe::read_compiled;
 
-    /// The most columns that a path of the statement's program reads, and that one of its first subprogram reads at its end.
-    fn columns_read(sql: &str) -> [Option<i64>; 2] {
+    /// The most columns that the statement's first subprogram reads on its way out.
+    fn columns_read(schema: &str, sql: &str) -> i64 {
         let conn = Connection::open_in_memory().unwrap();
-        let schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, x); CREATE TABLE u(x);
-            CREATE TABLE chain(id INTEGER PRIMARY KEY, parent REFERENCES chain ON DELETE CASCADE, x)";
         conn.execute_batch(schema).unwrap();
         let _statement = conn.prepare(sql).unwrap();
-        let count = |program: Program<'_>, paths| {
-            let loads: Vec<i64> = program.instructions.iter().map(|one| (one.opcode == op::COLUMN).into()).collect();
-            heaviest(program, &loads, paths)
+        let count = |program: Program<'_>| {
+            let called = program.instructions.iter().find_map(Instruction::called).unwrap();
+            let loads: Vec<i64> = called.instructions.iter().map(|one| (one.opcode == op::COLUMN).into()).collect();
+            heaviest_exit(called, &loads)
         };
-        let read = |program: Program<'_>| {
-            let called = program.instructions.iter().find_map(Instruction::called);
-            [Some(count(program, Paths::All)), called.map(|called| count(called, Paths::FromReturnToEnd))]
-        };
-        read_compiled(&conn, sql, read).unwrap()
+        read_compiled(&conn, sql, count).unwrap()
     }
 
     #[test]
-    fn a_path_ends_with_each_row_and_not_within_one() {
+    fn what_a_trigger_reads_after_its_last_call_is_on_its_way_out() {
         let lookups: Vec<String> = (0..50).map(|id| format!("(SELECT x FROM t WHERE id = {id})")).collect();
-        assert_eq!(columns_read(&format!("SELECT {}", lookups.join(", "))), [Some(50), None]);
-        assert_eq!(columns_read(&format!("INSERT INTO u VALUES ({})", lookups.join("), ("))), [Some(1), None]);
+        let schema = format!(
+            "CREATE TABLE t(id INTEGER PRIMARY KEY, x); CREATE TABLE u(x);
+             CREATE TRIGGER callee AFTER INSERT ON u BEGIN SELECT 1; END;
+             CREATE TRIGGER caller AFTER INSERT ON t BEGIN INSERT INTO u VALUES (1); SELECT {}; END",
+            lookups.join(", ")
+        );
+        assert_eq!(columns_read(&schema, "INSERT INTO t VALUES (1, 1)"), 50);
     }
 
     #[test]
     fn a_level_of_a_cascade_reads_nothing_on_its_way_out() {
-        assert_eq!(columns_read("DELETE FROM chain WHERE id = 1")[1], Some(0));
+        let schema = "CREATE TABLE chain(id INTEGER PRIMARY KEY, parent REFERENCES chain ON DELETE CASCADE, x)";
+        assert_eq!(columns_read(schema, "DELETE FROM chain WHERE id = 1"), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of `vdbeInt.h`.
 //!
-//! Only the program puts values there, so what is read at a given step is the same on every replica, except for the sizes of
-//! small blocks. Those are [rounded up](rounded).
+//! Only the program puts values there, and a writer has no [pool](crate::heap::turn_off_lookaside) that would round their blocks
+//! up. So what is read at a given step is the same on every replica.
 
 use std::{
     ffi::{c_int, c_void},
@@ -10,13 +10,10 @@ use std::{
 
 use rusqlite::ffi;
 
-use crate::{footprint::SHORT_BYTES_MAX, vdbe::Vdbe};
-
-/// The size of the blocks in a connection's pool (<https://www.sqlite.org/malloc.html#lookaside>), in bytes. Whether a smaller
-/// value gets one depends on what the connection has run before. Decides results.
-pub(super) const SMALL_BYTES_MAX: i64 = 1_200;
-/// The size of a page. The block of a shorter value depends on whether the value lies within one page. Decides results.
-const PAGE_BYTES: i64 = 4 << 10;
+use crate::{
+    footprint::{CURSOR_KEY_BYTES, SHORT_BYTES_MAX},
+    vdbe::{FuncDef, Vdbe},
+};
 
 /// Flags of a register.
 const UNDEFINED: u16 = 0;
@@ -49,12 +46,15 @@ pub(super) struct Register {
 union Number {
     real: f64,
     zeros: c_int,
+    aggregate: *const FuncDef,
 }
 
 /// The beginning of `VdbeCursor`.
 #[repr(C)]
 struct Cursor {
-    kinds: [u8; 5],
+    kinds: [u8; 4],
+    /// Not zero if its rows are found by their row ID, and zero if by a key.
+    is_table: u8,
     bits: u8,
     seek_hit: u16,
     state: [u64; 12],
@@ -75,28 +75,21 @@ fn if_short(bytes: i64) -> i64 {
     if bytes > SHORT_BYTES_MAX { 0 } else { bytes }
 }
 
-/// The bytes that count for a register's blocks of this size.
-fn rounded(bytes: i64) -> i64 {
-    if bytes <= SMALL_BYTES_MAX { SMALL_BYTES_MAX } else { bytes.max(PAGE_BYTES) }
-}
-
 impl Register {
-    /// The bytes of its short blocks, which are at least [`SMALL_BYTES_MAX`]. `is_built` says whether a function may have built its
-    /// value. Returns `None` while it has the state of an aggregate function, which only that function can read.
+    /// The bytes of its short blocks. `is_built` says whether a function may have built its value. Returns `None` while it has the
+    /// state of an aggregate function that only that function can read.
     pub(super) fn short_bytes(&self, is_built: bool) -> Option<i64> {
         if self.flags & IS_AGGREGATE != 0 {
-            return None;
+            return self.aggregate_bytes();
         }
         let buffer_bytes = if_short(self.buffer_bytes.into());
         if self.flags & TEXT_OR_BLOB == 0 {
-            return Some(rounded(buffer_bytes));
+            return Some(buffer_bytes);
         }
         let length = i64::from(self.length);
         if self.flags & HAS_DESTRUCTOR == 0 {
             // Many instructions turn a reference to another value into a copy, or write out a blob's zeros. So both count already.
-            // SAFETY: the flag says what the number is.
-            let zeros = if self.flags & ENDS_WITH_ZEROS == 0 { 0 } else { unsafe { self.number.zeros } };
-            return Some(rounded(buffer_bytes.max(if_short(length + i64::from(zeros)))));
+            return Some(buffer_bytes.max(self.copy_bytes()));
         }
         let free: unsafe extern "C" fn(*mut c_void) = ffi::sqlite3_free;
         let value_bytes = if self.destructor == free as usize {
@@ -108,13 +101,47 @@ impl Register {
         } else {
             if_short(length)
         };
-        Some(rounded(buffer_bytes + value_bytes))
+        Some(buffer_bytes + value_bytes)
+    }
+
+    /// The bytes of the short block that a copy of its value needs.
+    pub(super) fn copy_bytes(&self) -> i64 {
+        if self.flags & TEXT_OR_BLOB == 0 {
+            return 0;
+        }
+        // SAFETY: the flag says what the number is.
+        let zeros = if self.flags & ENDS_WITH_ZEROS == 0 { 0 } else { unsafe { self.number.zeros } };
+        if_short(i64::from(self.length) + i64::from(zeros))
+    }
+
+    /// The bytes of an aggregate function's state, which is in the register's own block. Returns `None` for a function such as
+    /// `group_concat`, whose state points to further blocks.
+    fn aggregate_bytes(&self) -> Option<i64> {
+        let state_bytes = if_short(self.buffer_bytes.into());
+        // SAFETY: a register with an aggregate's state points to the function, which lasts as long as the connection.
+        let function = unsafe { &*self.number.aggregate };
+        match function.name().to_bytes() {
+            b"avg" | b"count" | b"sum" | b"total" => Some(state_bytes),
+            b"max" | b"min" => {
+                // SAFETY: the state of these two functions is a register with the best value so far, or null if there was no
+                // memory for it.
+                let best_value = unsafe { self.value.cast::<Register>().as_ref() }?;
+                Some(state_bytes + best_value.short_bytes(false)?)
+            }
+            _ => None,
+        }
     }
 }
 
 impl Cursor {
-    /// The bytes of the short value that only its cache holds. The room for a cursor's key covers one of up to a page.
-    fn short_bytes(&self) -> i64 {
+    /// The room for the key that it saves when its index changes. The real size cannot count, because the layout of pages decides
+    /// whether a cursor saves a key, and which one.
+    fn key_bytes(&self) -> i64 {
+        if self.is_table == 0 { CURSOR_KEY_BYTES } else { 0 }
+    }
+
+    /// The bytes of the short value that only its cache holds.
+    fn cached_bytes(&self) -> i64 {
         if self.bits & HAS_CACHE == 0 {
             return 0;
         }
@@ -127,7 +154,7 @@ impl Cursor {
             }
             ffi::sqlite3_msize(text.sub(1).cast()).cast_signed()
         };
-        if bytes > PAGE_BYTES { if_short(bytes) } else { 0 }
+        if_short(bytes)
     }
 }
 
@@ -193,14 +220,44 @@ impl Frame {
         unsafe { slice::from_raw_parts(self.registers, self.register_count) }
     }
 
-    /// The bytes of the short values that only its cursors hold.
+    /// The size of each cursor's own block, which is 0 until the cursor is first opened. The block stays when the cursor is closed.
     ///
     /// # Safety
     ///
-    /// Its statement runs, and waits for this call.
-    pub(super) unsafe fn cached_bytes(self) -> i64 {
+    /// As for [`Frame::registers`].
+    pub(super) unsafe fn cursor_blocks(&self) -> impl Iterator<Item = i64> {
+        // SAFETY: the caller ensures it.
+        let registers = unsafe { self.registers() };
+        // SQLite keeps the first cursor in register 0, and the others in the last registers.
+        let owners = registers.iter().take(1).chain(registers.iter().rev()).take(self.cursor_count);
+        owners.map(|register| if_short(register.buffer_bytes.into()))
+    }
+
+    /// The bytes of the short values that only its open cursors hold.
+    ///
+    /// # Safety
+    ///
+    /// As for [`Frame::registers`].
+    pub(super) unsafe fn cached_bytes(&self) -> i64 {
+        // SAFETY: the caller ensures it.
+        unsafe { self.open_cursors() }.map(Cursor::cached_bytes).sum()
+    }
+
+    /// The room for the keys that its open cursors may save.
+    ///
+    /// # Safety
+    ///
+    /// As for [`Frame::registers`].
+    pub(super) unsafe fn key_bytes(&self) -> i64 {
+        // SAFETY: the caller ensures it.
+        unsafe { self.open_cursors() }.map(Cursor::key_bytes).sum()
+    }
+
+    /// # Safety
+    ///
+    /// As for [`Frame::registers`].
+    unsafe fn open_cursors(&self) -> impl Iterator<Item = &Cursor> {
         // SAFETY: the frame has so many pointers. That of a closed cursor is null.
-        let cursor = |number| unsafe { (*self.cursors.add(number)).as_ref() };
-        (0..self.cursor_count).filter_map(cursor).map(Cursor::short_bytes).sum()
+        (0..self.cursor_count).filter_map(|number| unsafe { (*self.cursors.add(number)).as_ref() })
     }
 }

@@ -43,6 +43,8 @@ pub(super) struct Prepared<'d> {
     pub(super) searches: bool,
     /// What its program counts toward the bound on its memory.
     pub(super) reserve: Reserve,
+    /// Whether [probes](crate::vdbe::probes) were inserted into its programs.
+    pub(super) has_probes: bool,
 }
 
 impl<'d> Prepared<'d> {
@@ -77,8 +79,15 @@ impl<'d> Prepared<'d> {
         let read_only = statement.readonly() && !is_idle;
         let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let (offset, searches) = context.offset(sql)?;
-        let mut prepared =
-            Prepared { statement: Some(statement), keep: false, kind, offset, searches, reserve: Reserve::default() };
+        let mut prepared = Prepared {
+            statement: Some(statement),
+            keep: false,
+            kind,
+            offset,
+            searches,
+            reserve: Reserve::default(),
+            has_probes: false,
+        };
         // The authorizer does not see a statement that a write has left in the cache.
         if !kind.read_only && context.is_in_short_read() {
             return Err(ends(Cause::QueryCanceled));
@@ -106,6 +115,22 @@ impl<'d> Prepared<'d> {
         }
         prepared.reserve = context.reserve(sql, prepared.keep)?;
         Ok(prepared)
+    }
+
+    /// Keeps the statement out of the cache, so that its program may be changed. Returns whether it was compiled again for that,
+    /// and so has lost its parameters.
+    ///
+    /// A statement from the cache may have expired. SQLite would then replace its program at the first step, but only on the
+    /// replicas that had it cached.
+    pub(super) fn take_out_of_cache(&mut self, context: &Context<'d>, sql: &str) -> Result<bool, SqlEnd> {
+        if !self.keep {
+            return Ok(false);
+        }
+        self.keep = false;
+        self.statement.take().into_iter().for_each(CachedStatement::discard);
+        context.policy.begin_prepare();
+        self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
+        Ok(true)
     }
 
     pub(super) fn statement(&mut self) -> &mut Statement<'d> {

@@ -20,7 +20,7 @@ use crate::{
     },
     effects::SoFar,
     errors::{SqlEnd, fault},
-    frames::{Frames, Measurement},
+    frames::{Frames, Measurement, Method},
     value::Value,
 };
 
@@ -74,9 +74,9 @@ impl Before {
 }
 
 /// Runs the statement to its end, beginning with this reach, and drops it. It was prepared from `sql`, and has these parameters.
-pub(super) fn run(
-    context: &mut Context<'_>,
-    mut prepared: Prepared<'_>,
+pub(super) fn run<'d>(
+    context: &mut Context<'d>,
+    mut prepared: Prepared<'d>,
     sql: &str,
     params: &[Value],
     sink: &mut impl Sink,
@@ -92,7 +92,7 @@ pub(super) fn run(
     let message_bytes = context.schema_size()?.longest.saturating_mul(2);
     let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
     let (stepped, then) = loop {
-        let measurement = measurement(context, &prepared, sql, params, reach)?;
+        let measurement = measurement(context, &mut prepared, sql, params, reach)?;
         let stepped = step(context, &mut prepared, sink, reach, measurement)?;
         match after(context, (kind, guarded), (reach, message_reach), &before, &stepped) {
             ControlFlow::Continue(longer) => reach = longer,
@@ -122,8 +122,10 @@ fn step(
     measurement: Option<Measurement>,
 ) -> Result<Stepped, SqlEnd> {
     let kind = prepared.kind;
-    let is_measured = measurement.is_some();
-    let frames = Frames::new(reach, prepared.reserve.bytes(reach), measurement);
+    let is_sampled = measurement.as_ref().map(Measurement::method) == Some(Method::Sampling);
+    let meter = &context.policy.call.meter;
+    let add_host_steps = |steps| meter.add_host_steps(steps);
+    let frames = Frames::new(reach, prepared.reserve.bytes(reach), measurement, &add_host_steps);
     let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
         return Ok(Stepped { taken: Ok(()), failed: None, exceeded: Some(Exceeded::Bound) });
@@ -136,18 +138,18 @@ fn step(
     let offset = prepared.offset;
     let allowance = if prepared.searches { context.allowance() } else { 0 };
     let has_frames = context.bound.counts_programs() && (kind.ddl || prepared.reserve.has_subprograms());
+    let is_traced = has_frames || prepared.has_probes;
     let statement = prepared.statement();
     sink.begin(statement);
     // Steps are counted from here to `end_steps`. The counter is at zero, because it was reset when it was last read.
     let limit = context.limit_values(reach);
     context.policy.begin_steps(context.steps_left(), reach, offset);
-    let meter = &context.policy.call.meter;
     meter.allow(allowance);
     let (stepped, exceeded) = budget::within(context.bound, reserved, || {
         let mut run = || take_rows(statement, sink);
-        if is_measured {
+        if is_sampled {
             frames.traced(context.conn, || context.policy.while_measuring(context.conn, &|| frames.measure(), run))
-        } else if has_frames {
+        } else if is_traced {
             frames.traced(context.conn, run)
         } else {
             run()
@@ -156,7 +158,10 @@ fn step(
     let charged = context.policy.end_steps();
     drop(limit);
     context.policy.effects().keep_to(None);
-    let mut steps = i64::from(statement.reset_status(StatementStatus::VmStep));
+    // SQLite's counter wraps around at 32 bits, so the steps of probes are subtracted in the same way.
+    #[allow(clippy::cast_possible_truncation, reason = "only the lower 32 bits are wanted")]
+    let probe_steps = meter.host_steps() as i32;
+    let mut steps = i64::from(statement.reset_status(StatementStatus::VmStep).wrapping_sub(probe_steps));
     // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks. And its counter has 32 bits,
     // which the migration of a large machine may exceed.
     if kind.ddl || meter.ticked() >= i64::from(i32::MAX) - STEPS_PER_TICK {

@@ -1,6 +1,7 @@
 //! Chooses the first reach of a statement, refuses DDL that no reach suffices for, and decides whether memory is measured.
 
 use super::{
+    bind::bind,
     context::Context,
     ddl::{QUOTED_BYTES, name_bytes, refuse_alteration, refuse_index},
     prepare::Prepared,
@@ -13,9 +14,11 @@ use crate::{
         reach::{self, REACH_MIN},
     },
     errors::SqlEnd,
-    frames::Measurement,
+    frames::{Measurement, Method},
     value::{StoreError, Value},
+    vdbe::probes,
 };
+use telegraft_ports::MachineFault;
 
 /// Parameters are taken for a batch if together they are longer than so many of the longest one. Decides results.
 const BATCH_PARAMETERS: usize = 64;
@@ -65,25 +68,47 @@ pub(super) fn weigh(
     Ok(reach)
 }
 
-/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone.
-pub(super) fn measurement(
-    context: &Context<'_>,
-    prepared: &Prepared<'_>,
+/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone. Inserts probes into
+/// the statement if the measurement needs them.
+pub(super) fn measurement<'d>(
+    context: &Context<'d>,
+    prepared: &mut Prepared<'d>,
     sql: &str,
     params: &[Value],
     reach: i32,
 ) -> Result<Option<Measurement>, SqlEnd> {
     let Some(bound_bytes) = context.bound.bytes else { return Ok(None) };
-    // DDL and the check of foreign keys run statements of SQLite's own, whose steps would move the readings.
-    let has_inner_statements = prepared.kind.ddl || context.policy.checks_keys();
-    if context.bound.programs != Programs::Measured || has_inner_statements {
+    // The check of foreign keys runs a statement of SQLite's own, whose steps would move the readings.
+    if context.bound.programs != Programs::Measured || context.policy.checks_keys() {
         return Ok(None);
     }
-    let Some(mut measurement) = Measurement::new(prepared.reserve, reach, bound_bytes) else { return Ok(None) };
-    if measurement.has_large_program() {
-        context.read_program(sql, |program| measurement.outline_own_program(program, &lengths(params)))?;
+    let reserve = prepared.reserve;
+    // Probes stay in the statement when it runs again with a longer reach.
+    if !prepared.has_probes {
+        match Method::choose(reserve, reach, bound_bytes, prepared.kind.ddl) {
+            None => return Ok(None),
+            Some(Method::Sampling) => return Ok(Some(Measurement::by_sampling(reserve, reach, bound_bytes))),
+            Some(Method::Probes) => insert_probes(context, prepared, sql, params)?,
+        }
     }
-    Ok(Some(measurement))
+    context.read_program(sql, |program| Some(Measurement::by_probes(program, reserve, reach, bound_bytes)))
+}
+
+fn insert_probes<'d>(
+    context: &Context<'d>,
+    prepared: &mut Prepared<'d>,
+    sql: &str,
+    params: &[Value],
+) -> Result<(), SqlEnd> {
+    let is_compiled_again = prepared.take_out_of_cache(context, sql)?;
+    if is_compiled_again {
+        bind(context, prepared, params)?;
+    }
+    if probes::insert(context.conn, sql).is_none() {
+        return Err(SqlEnd::Ended(MachineFault::new("cannot insert probes into a statement").into()));
+    }
+    prepared.has_probes = true;
+    Ok(())
 }
 
 /// The lengths of parameters, in bytes.
