@@ -1,5 +1,5 @@
-//! The chunks that a machine's snapshots lack after a rebuild has tried all files on this disk. Other hosts and backups may have
-//! them.
+//! The chunks that a machine's snapshots lack after a rebuild has tried all files on this disk. Other hosts and backups
+//! may have them.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
