@@ -40,7 +40,7 @@ use telegraft_ports::MachineFault;
 
 use crate::{
     stack::THREAD_STACK_BYTES,
-    wal::{Job, Length, Sizes, checkpoint},
+    wal::{CheckpointStatus, Job, Length, Sizes, checkpoint},
 };
 
 /// Number of further commits after which the writer copies its pages if the WAL has not begun from its start.
@@ -178,15 +178,15 @@ impl Checkpointer {
             return Ok(false);
         }
         self.wait()?;
-        let (_, pages, copied) = checkpoint(conn, "NOOP")?;
+        let CheckpointStatus { wal_frames: pages, copied_frames: copied, .. } = checkpoint(conn, "NOOP")?;
         if pages - copied > self.sizes.step() {
             if let Some(copier) = self.start_copier(conn, 0) {
                 self.state = State::Copying(copier, Some(Attempt { pages, copied }));
             }
             return Ok(false);
         }
-        let (is_blocked, pages, _) = checkpoint(conn, "TRUNCATE")?;
-        let is_empty = !is_blocked && pages == 0;
+        let status = checkpoint(conn, "TRUNCATE")?;
+        let is_empty = !status.is_blocked && status.wal_frames == 0;
         if is_empty {
             self.state = State::Idle;
         }
@@ -257,11 +257,11 @@ impl Checkpointer {
     /// Copies the remaining pages on the writer's connection, for the attempt that began at `pages`. Returns whether
     /// all commits are durable.
     fn finish(&mut self, conn: &Connection, pages: i64, commits_left: u32) -> Result<bool, MachineFault> {
-        let (busy, frames, copied) = checkpoint(conn, "PASSIVE")?;
-        let attempt = Attempt { pages, copied };
+        let status = checkpoint(conn, "PASSIVE")?;
+        let attempt = Attempt { pages, copied: status.copied_frames };
         self.state =
             if commits_left > 0 { State::Finishing { attempt, commits_left } } else { State::Blocked(attempt) };
-        Ok(!busy && frames == copied)
+        Ok(status.is_complete())
     }
 }
 

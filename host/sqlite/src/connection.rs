@@ -44,7 +44,7 @@ use crate::{
     stamp::Stamp,
     stored_files::Linker,
     trace::Trace,
-    wal::{Job, checkpoint, checkpoint_or_fail, cut_unused_end},
+    wal::{CheckpointStatus, Job, checkpoint, checkpoint_or_fail, cut_unused_end},
 };
 
 /// Maximum number of compiled statements that are cached per connection.
@@ -54,8 +54,8 @@ pub(crate) const STATEMENTS_CACHED: usize = 256;
 /// temporary files, which costs steps.
 const CACHE_KIB_WRITER: i32 = 64 << 10;
 
-/// Size of the writer's page cache above which it is emptied after a commit, in bytes. The operating system caches the file
-/// too, and a host may have many machines.
+/// Size of the writer's page cache above which it is emptied after a commit, in bytes. The operating system caches the
+/// file too, and a host may have many machines.
 const CACHE_BYTES_KEPT: i32 = 4 << 20;
 
 /// What a connection needs besides its caches, in bytes. Its caches may always have as much.
@@ -90,7 +90,7 @@ pub struct Database {
     pub(crate) linker: Option<Arc<dyn Linker>>,
     /// The bound on the memory of a guest's statement, in bytes.
     pub(crate) statement_bytes_max: Option<u32>,
-    /// What it keeps between calls.
+    /// The memory that the connection keeps between calls, as a part of the host's budget.
     caches: Held,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
     checkpointer: Option<Checkpointer>,
@@ -296,13 +296,13 @@ impl Database {
     /// A WAL checkpoint that moves all frames syncs the WAL before it writes the first page to the database file, and
     /// syncs the database file before it reports success (<https://www.sqlite.org/c3ref/wal_checkpoint_v2.html>, on
     /// PASSIVE; <https://www.sqlite.org/wal.html>, "Checkpointing"). With `synchronous=NORMAL`, commits sync nothing,
-    /// so only this checkpoint makes them durable. If a reader still needs frames of an older state, or the disk has no room,
-    /// the WAL checkpoint does not fail: it ends early, and may not have synced anything. In that case frames are left, and the WAL itself
-    /// is synced here. This is sufficient, because SQLite recovers the commits from the WAL after a power loss.
+    /// so only this checkpoint makes them durable. If a reader still needs frames of an older state, or the disk has no
+    /// room, the WAL checkpoint does not fail: it ends early, and may not have synced anything. In that case frames are
+    /// left, and the WAL itself is synced here. This is sufficient, because SQLite recovers the commits from the WAL
+    /// after a power loss.
     pub fn make_durable(&mut self) -> Result<(), MachineFault> {
         self.await_checkpointer()?;
-        let (busy, frames, moved) = checkpoint(&self.conn, "PASSIVE")?;
-        if !busy && frames == moved {
+        if checkpoint(&self.conn, "PASSIVE")?.is_complete() {
             return Ok(());
         }
         let Some(path) = self.conn.path().map(Path::new) else {
@@ -319,10 +319,10 @@ impl Database {
     /// reading.
     pub fn empty_wal(&mut self) -> Result<(), MachineFault> {
         self.await_checkpointer()?;
-        let (busy, frames, moved) = checkpoint_or_fail(&self.conn, "TRUNCATE")?;
-        if busy || frames != 0 || moved != 0 {
+        let CheckpointStatus { is_blocked, wal_frames, copied_frames } = checkpoint_or_fail(&self.conn, "TRUNCATE")?;
+        if is_blocked || wal_frames != 0 || copied_frames != 0 {
             return Err(MachineFault::new(format!(
-                "the WAL could not be emptied ({moved} of {frames} frames moved): another process uses the file; one \
+                "the WAL could not be emptied ({copied_frames} of {wal_frames} frames moved): another process uses the file; one \
                  host at a time can own it"
             )));
         }
@@ -348,8 +348,8 @@ impl Database {
     }
 
     /// Call this after a commit to keep the WAL short: a thread copies its pages into the database file, so that later
-    /// commits do not have to, whenever it has grown by the `checkpoint_bytes` of the first call. Returns whether all commits now
-    /// survive a power loss, as after [`Self::make_durable`].
+    /// commits do not have to, whenever it has grown by the `checkpoint_bytes` of the first call. Returns whether all
+    /// commits now survive a power loss, as after [`Self::make_durable`].
     ///
     /// # Errors
     ///
@@ -359,18 +359,19 @@ impl Database {
         self.checkpointer.get_or_insert_with(start).after_commit(&self.conn)
     }
 
-    /// Call this from time to time while nothing is written, until it returns true: then the WAL's file is empty, and all commits
-    /// survive a power loss. A thread copies the pages, as for [`Self::shorten_wal`], and no read is waited for.
+    /// Call this from time to time while nothing is written, until it returns true: then the WAL's file is empty, and
+    /// all commits survive a power loss. A thread copies the pages, as for [`Self::shorten_wal`], and no read is waited
+    /// for.
     ///
     /// # Errors
     ///
     /// As for [`Self::shorten_wal`].
     pub fn shrink_wal(&mut self, checkpoint_bytes: u64) -> Result<bool, MachineFault> {
-        let set_patience = |time| self.conn.busy_timeout(time).map_err(|e| fault("cannot set a time limit", e));
+        let set_lock_timeout = |time| self.conn.busy_timeout(time).map_err(|e| fault("cannot set a time limit", e));
         let start = || Checkpointer::new(&self.conn, checkpoint_bytes, Database::run_checkpoint_job);
-        set_patience(Duration::ZERO)?;
+        set_lock_timeout(Duration::ZERO)?;
         let is_empty = self.checkpointer.get_or_insert_with(start).shrink(&self.conn)?;
-        set_patience(LOCK_PATIENCE)?;
+        set_lock_timeout(LOCK_PATIENCE)?;
         Ok(is_empty)
     }
 
@@ -379,7 +380,8 @@ impl Database {
         cut_unused_end(&self.conn)
     }
 
-    /// If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
+    /// Runs a checkpoint on a second connection. Returns `None` if the file cannot be opened again, for example for
+    /// lack of descriptors; the writer then copies all pages.
     fn run_checkpoint_job(path: &Path, job: &Job) -> Result<Option<i64>, MachineFault> {
         Database::open_wal(path, OpenFlags::empty()).ok().map(|other| job.run(&other.conn)).transpose()
     }
@@ -388,8 +390,8 @@ impl Database {
         self.checkpointer.as_mut().map_or(Ok(None), Checkpointer::wait).map(drop)
     }
 
-    /// Whether the thread of [`Self::shorten_wal`] has copied all commits that it could. The open transaction should end soon
-    /// then, because the writer waits for the disk while it copies that transaction's pages.
+    /// Whether the thread of [`Self::shorten_wal`] has copied all commits that it could. The open transaction should
+    /// end soon then, because the writer waits for the disk while it copies that transaction's pages.
     #[must_use]
     pub fn wal_awaits_commit(&self) -> bool {
         self.checkpointer.as_ref().is_some_and(Checkpointer::awaits_commit)
@@ -442,10 +444,12 @@ impl Database {
         if !fits {
             self.caches.set(CONNECTION_BYTES + cached);
         }
+        // A writer may always keep small caches.
         fits || (self.writable && cached <= CONNECTION_BYTES)
     }
 
-    /// Empties the caches if the host's budget has no room for them. The pages that an open transaction has changed stay.
+    /// Empties the caches if the host's budget has no room for them. The pages that an open transaction has changed
+    /// stay.
     fn keep_within_budget(&mut self) -> Result<(), MachineFault> {
         if !self.fits_budget() {
             self.empty_page_cache()?;
@@ -458,24 +462,26 @@ impl Database {
         Ok(())
     }
 
-    /// Makes a reading connection ready to be idle. Returns whether the host's budget has room for it, if only without caches.
+    /// Makes a reading connection ready to be idle. Returns whether the host's budget has room for it, if only without
+    /// caches.
     pub fn may_idle(&mut self) -> bool {
         self.fits_budget() || (self.keep_within_budget().is_ok() && self.fits_budget())
     }
 
-    /// Sets the bound on the memory of a guest's statement, in bytes. It is [`STATEMENT_BYTES_MAX`] at first, and decides results.
+    /// Sets the bound on the memory of a guest's statement, in bytes. It is [`STATEMENT_BYTES_MAX`] at first, and
+    /// decides results.
     pub fn bound_statements(&mut self, bytes: Option<u32>) {
         self.statement_bytes_max = bytes;
     }
 
-    /// Sets whether that bound leaves out what [programs can hold](crate::footprint), for the next calls of the open transaction.
-    /// Only for entries of an engine that did so.
+    /// Sets whether the bound on memory leaves out what [programs can hold](crate::footprint), for the next calls of
+    /// the open transaction. Only for entries of an engine that did so.
     pub fn ignore_programs(&mut self, ignores: bool) {
         self.transaction.ignores_programs = ignores;
     }
 
-    /// Sets whether programs count by their estimate without being [measured](crate::frames), for the next calls of the open
-    /// transaction. Only for entries of an engine that did so.
+    /// Sets whether programs count by their estimate without being [measured](crate::frames), for the next calls of the
+    /// open transaction. Only for entries of an engine that did so.
     pub fn only_estimate_programs(&mut self, only_estimates: bool) {
         self.transaction.estimates_programs = only_estimates;
     }
@@ -514,7 +520,8 @@ impl Database {
         }
     }
 
-    /// Keeps the trace of each call until the next one begins. Of an entry that runs several times, the last run counts.
+    /// Keeps the trace of each call until the next one begins. Of an entry that runs several times, the last run
+    /// counts.
     pub fn begin_trace(&mut self) {
         self.trace = Some(RefCell::default());
     }
@@ -535,8 +542,8 @@ impl Database {
         self.policy.call.meter.end_when(cancellation);
     }
 
-    /// Lends the writing connection to a guest for a read between two entries. The read cannot be canceled, so its limits must
-    /// be small. A statement that could write ends the call.
+    /// Lends the writing connection to a guest for a read between two entries. The read cannot be canceled, so its
+    /// limits must be small. A statement that could write ends the call.
     pub fn enter_short_read(&mut self, limits: &SqlLimits, stamp: &Stamp) {
         self.enter_guest(limits, stamp, None);
         self.policy.set_mode(Mode::Read);

@@ -1,7 +1,8 @@
-//! The most memory that a compiled program can hold in short blocks, which a write's [bound](crate::budget) cannot count as they
-//! are allocated. Each register that an instruction fills with a text or a blob counts as the longest value of the statement's
-//! reach, unless its [length](crate::lengths) is known. Where this *estimate* is large, the registers are
-//! [measured](crate::frames) too. A program is the same on every replica, as its steps are. Everything here decides results.
+//! The most memory that a compiled program can hold in short blocks, which a write's [bound](crate::budget) cannot
+//! count as they are allocated. Each register that an instruction fills with a text or a blob counts as the longest
+//! value of the statement's reach, unless its [length](crate::lengths) is known. Where this *estimate* is large, the
+//! registers are [measured](crate::frames) too. A program is the same on every replica, as its steps are. Everything
+//! here decides results.
 
 use std::{collections::BTreeSet, ffi::c_int};
 
@@ -144,7 +145,8 @@ impl Footprint {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reserve {
     own: Footprint,
-    /// The largest of its subprograms, because the [frame](crate::frames) that exceeds the bound cannot be stopped at once.
+    /// The largest of its subprograms, because the [frame](crate::frames) that exceeds the bound cannot be stopped at
+    /// once.
     called: Option<Footprint>,
     /// The values of `own` whose lengths are known in this run, and the bytes of their blocks.
     known: Footprint,

@@ -1,12 +1,14 @@
 //! Counts the short blocks of a write's running statement toward its [bound](crate::budget).
 //!
-//! A trigger or the action of a foreign key gets a *frame* of registers for each chain of calls that leads to it, and keeps it
-//! until the statement ends. Actions may be recursive, so the rows decide how many frames there are. SQLite's trace
-//! (<https://www.sqlite.org/c3ref/trace_v2.html>) reports the beginning of each program, at the same step on every replica.
+//! A trigger or the action of a foreign key gets a *frame* of registers for each chain of calls that leads to it, and
+//! keeps it until the statement ends. Actions may be recursive, so the rows decide how many frames there are. SQLite's
+//! trace (<https://www.sqlite.org/c3ref/trace_v2.html>) reports the beginning of each program, at the same step on
+//! every replica.
 //!
-//! There are two upper bounds on what the frames hold, and the lower one counts. The *estimate* takes each value for as long as
-//! the statement's reach ([`crate::footprint`]). It costs nothing, and nearly all statements fit with it. The *measurement* reads
-//! the real sizes from the registers, so that one long value does not make all others count as long.
+//! There are two upper bounds on what the frames hold, and the lower one counts. The *estimate* takes each value for as
+//! long as the statement's reach ([`crate::footprint`]). It costs nothing, and nearly all statements fit with it. The
+//! *measurement* reads the real sizes from the registers, so that one long value does not make all others count as
+//! long.
 //!
 //! | module | what it is |
 //! |---|---|
@@ -38,8 +40,8 @@ use crate::{
     vdbe::{Instruction, Vdbe, probes},
 };
 
-/// What SQLite's own statements within DDL may hold without counting, in bytes. It is more than those need that read the schema,
-/// which depend on the connection's history. Decides results.
+/// What SQLite's own statements within DDL may hold without counting, in bytes. It is more than those need that read
+/// the schema, which depend on the connection's history. Decides results.
 const INNER_BYTES_FREE: i64 = 4 << 20;
 
 /// The frames of one run of a statement.
@@ -107,8 +109,8 @@ impl<'m> Frames<'m> {
         run()
     }
 
-    /// Measures the frames again. Returns whether the statement is still within its bound. With sampling, SQLite's progress
-    /// handler must call this every [`STEPS_PER_MEASUREMENT`], within [`Frames::traced`].
+    /// Measures the frames again. Returns whether the statement is still within its bound. With sampling, SQLite's
+    /// progress handler must call this every [`STEPS_PER_MEASUREMENT`], within [`Frames::traced`].
     pub(crate) fn measure(&self) -> bool {
         let count = &mut *self.count.borrow_mut();
         // SQLite also calls the handler after the statement has ended, when its frames are gone.
@@ -182,7 +184,8 @@ impl Count {
 
 /// SQLite's trace callback. It is called when a program begins, and at each probe.
 unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *mut c_void, text: *mut c_void) -> c_int {
-    // SAFETY: SQLite passes the pointer from `traced`, and a statement that waits for this call, so its connection is open.
+    // SAFETY: SQLite passes the pointer from `traced`, and a statement that waits for this call, so its connection is
+    // open.
     unsafe {
         let frames = &*frames.cast::<Frames<'_>>();
         let vdbe = &*statement.cast::<Vdbe>();
@@ -194,7 +197,8 @@ unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *m
             count.begin(statement.cast());
         }
         if !count.tell_budget() {
-            // SQLite notices this at its next check, at the latest before another frame, and forgets it with the statement.
+            // SQLite notices this at its next check, at the latest before another frame, and forgets it with the
+            // statement.
             ffi::sqlite3_interrupt(ffi::sqlite3_db_handle(statement.cast()));
         }
     }

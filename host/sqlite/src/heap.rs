@@ -1,5 +1,5 @@
-//! SQLite's memory. It uses the C library's allocator, which keeps most freed memory for later: after hundreds of databases
-//! were closed, that is most of the process.
+//! SQLite's memory. It uses the C library's allocator, which keeps most freed memory for later: after hundreds of
+//! databases were closed, that is most of the process.
 
 use std::{ffi::c_void, ptr};
 
@@ -16,8 +16,9 @@ pub fn stop_counting_memory() {
 
 /// Turns off a new connection's pool of small blocks (<https://www.sqlite.org/malloc.html#lookaside>).
 ///
-/// A value that gets a block of the pool has 128 or 1,200 bytes, whatever its length, and whether it gets one depends on what the
-/// connection has run before. Without the pool, each block has the size that was asked for, which is the same on every replica.
+/// A value that gets a block of the pool has 128 or 1,200 bytes, whatever its length, and whether it gets one depends
+/// on what the connection has run before. Without the pool, each block has the size that was asked for, which is the
+/// same on every replica.
 #[allow(unsafe_code, reason = "rusqlite has no safe form of it")]
 pub(crate) fn turn_off_lookaside(conn: &Connection) -> rusqlite::Result<()> {
     let no_buffer = ptr::null_mut::<c_void>();
@@ -28,8 +29,8 @@ pub(crate) fn turn_off_lookaside(conn: &Connection) -> rusqlite::Result<()> {
 
 /// Makes the C library's allocator keep less freed memory. Must be called before the process starts threads.
 ///
-/// By default it has up to eight pools for each core, and after a large block was freed, each pool keeps blocks of that size
-/// (mallopt(3)). The log's memtables and SQLite's page cache are freed all the time.
+/// By default it has up to eight pools for each core, and after a large block was freed, each pool keeps blocks of that
+/// size (mallopt(3)). The log's memtables and SQLite's page cache are freed all the time.
 pub fn keep_less_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {

@@ -1,6 +1,7 @@
-//! Reads SQLite's compiled programs (<https://www.sqlite.org/opcode.html>). The only public interface to them is EXPLAIN, which
-//! compiles a statement again and cannot tell which part of it runs. So this file declares the beginnings of the structures in
-//! `vdbe.h` and `vdbeInt.h`. Cargo.toml pins the version of SQLite that has them, and a test compares what is read with EXPLAIN.
+//! Reads SQLite's compiled programs (<https://www.sqlite.org/opcode.html>). The only public interface to them is
+//! EXPLAIN, which compiles a statement again and cannot tell which part of it runs. So this file declares the
+//! beginnings of the structures in `vdbe.h` and `vdbeInt.h`. Cargo.toml pins the version of SQLite that has them, and a
+//! test compares what is read with EXPLAIN.
 
 #![allow(unsafe_code, reason = "SQLite has no interface to these structures")]
 
@@ -187,7 +188,8 @@ impl Instruction {
         })
     }
 
-    /// The first register that it may fill with a text or a blob other than a literal, and the number of such registers.
+    /// The first register that it may fill with a text or a blob other than a literal, and the number of such
+    /// registers.
     pub(crate) fn filled(&self) -> (c_int, c_int) {
         let [_, p2, p3] = self.operands;
         match self.opcode {
@@ -200,8 +202,8 @@ impl Instruction {
         }
     }
 
-    /// The operands that may be addresses to jump to. A return leads to one of these, or to the instruction after a jump. Other
-    /// operands may differ between replicas, such as the numbers of pages and of runs.
+    /// The operands that may be addresses to jump to. A return leads to one of these, or to the instruction after a
+    /// jump. Other operands may differ between replicas, such as the numbers of pages and of runs.
     pub(crate) fn jumps(&self) -> &[c_int] {
         match self.opcode {
             op::JUMP => &self.operands,
@@ -246,15 +248,16 @@ impl Instruction {
     }
 }
 
-/// Reads the program of the statement that was last compiled from `sql`, which must still exist. `read` must not use the
-/// connection.
+/// Reads the program of the statement that was last compiled from `sql`, which must still exist. `read` must not use
+/// the connection.
 pub(crate) fn read_compiled<T>(conn: &Connection, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Option<T> {
     let statement = find_compiled(conn, sql)?;
     // SAFETY: a `sqlite3_stmt` is a `Vdbe`, and nothing uses the connection while it is read.
     Some(read(unsafe { statement.cast::<Vdbe>().as_ref() }.program()))
 }
 
-/// The statement that was last compiled from `sql`. rusqlite does not pass on a statement's address, so this searches for its text.
+/// The statement that was last compiled from `sql`. rusqlite does not pass on a statement's address, so this searches
+/// for its text.
 fn find_compiled(conn: &Connection, sql: &str) -> Option<NonNull<ffi::sqlite3_stmt>> {
     // rusqlite trims the text, and SQLite keeps it up to the end of its first statement.
     let sql = sql.trim().as_bytes();

@@ -140,9 +140,9 @@ impl Job {
         {
             self.write_back(&file, paced.pace()).map_err(|e| file_fault("sync", &wal, e))?;
         }
-        let (_, _, copied) = checkpoint(paced.conn(), "PASSIVE")?;
+        let status = checkpoint(paced.conn(), "PASSIVE")?;
         paced.sync().map_err(|e| fault("cannot sync the database file", e))?;
-        Ok(copied)
+        Ok(status.copied_frames)
     }
 
     /// Writes the WAL to the disk in quarter steps, also what is committed meanwhile, so that its sync has little left
@@ -161,14 +161,31 @@ impl Job {
     }
 }
 
-/// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are in
-/// the database file. A disk without room blocks it as a long read does: the WAL keeps all commits, and a later one
-/// copies them.
-pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
+/// How far a WAL checkpoint has come.
+#[derive(Clone, Copy)]
+pub(crate) struct CheckpointStatus {
+    /// Whether a lock or a full disk has kept it from finishing.
+    pub is_blocked: bool,
+    /// Number of frames in the WAL.
+    pub wal_frames: i64,
+    /// Number of those frames that are in the database file.
+    pub copied_frames: i64,
+}
+
+impl CheckpointStatus {
+    /// Whether the database file has all frames and is synced, which makes all commits durable.
+    pub(crate) fn is_complete(self) -> bool {
+        !self.is_blocked && self.wal_frames == self.copied_frames
+    }
+}
+
+/// Runs a WAL checkpoint. A disk without room blocks it as a long read does: the WAL keeps all commits, and a later
+/// checkpoint copies them.
+pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<CheckpointStatus, MachineFault> {
     match checkpoint_or_fail(conn, mode) {
         Err(fault) if fault.kind == FaultKind::NoSpace => {
-            let (_, frames, moved) = checkpoint_or_fail(conn, "NOOP")?;
-            Ok((true, frames, moved))
+            let status = checkpoint_or_fail(conn, "NOOP")?;
+            Ok(CheckpointStatus { is_blocked: true, ..status })
         }
         ended => ended,
     }
@@ -186,7 +203,7 @@ pub(crate) fn cut_unused_end(conn: &Connection) -> Result<(), MachineFault> {
     if file_bytes == 0 {
         return Ok(());
     }
-    let (_, frames, _) = checkpoint_or_fail(conn, "NOOP")?;
+    let frames = checkpoint_or_fail(conn, "NOOP")?.wal_frames;
     let page_bytes = conn.query_row("PRAGMA page_size -- _telegraft_", [], |row| row.get::<_, i64>(0));
     let page_bytes = page_bytes.map_err(|e| fault("cannot ask for the size of a page", e))?;
     let used_bytes = (HEAD_BYTES + frames * (FRAME_HEAD_BYTES + page_bytes)).unsigned_abs();
@@ -199,14 +216,20 @@ pub(crate) fn cut_unused_end(conn: &Connection) -> Result<(), MachineFault> {
 }
 
 /// Like [`checkpoint`], but a disk without room is an error.
-pub(crate) fn checkpoint_or_fail(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
+pub(crate) fn checkpoint_or_fail(conn: &Connection, mode: &str) -> Result<CheckpointStatus, MachineFault> {
     let sql = format!("PRAGMA wal_checkpoint({mode}) -- _telegraft_");
-    let row = conn.query_row(&sql, [], |row| Ok((row.get::<_, i64>(0)? != 0, row.get(1)?, row.get(2)?)));
-    let (busy, frames, moved) = row.map_err(|e| fault("a WAL checkpoint failed", e))?;
-    if frames < 0 {
+    let row = conn.query_row(&sql, [], |row| {
+        Ok(CheckpointStatus {
+            is_blocked: row.get::<_, i64>(0)? != 0,
+            wal_frames: row.get(1)?,
+            copied_frames: row.get(2)?,
+        })
+    });
+    let status = row.map_err(|e| fault("a WAL checkpoint failed", e))?;
+    if status.wal_frames < 0 {
         return Err(MachineFault::new("the database is not in WAL mode; does another process use the file?"));
     }
-    Ok((busy, frames, moved))
+    Ok(status)
 }
 
 #[cfg(test)]

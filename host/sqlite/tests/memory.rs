@@ -1,5 +1,5 @@
-//! What bounds the memory of statements: the bounds of reads and writes, and the sample of a dry run. This is a program of its own,
-//! because budgets must be enabled before SQLite is first used.
+//! What bounds the memory of statements: the bounds of reads and writes, and the sample of a dry run. This is a program
+//! of its own, because budgets must be enabled before SQLite is first used.
 
 use std::{
     panic,
@@ -119,8 +119,8 @@ fn tried(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
     tried_with(writer, bound, |writer| writer.execute(sql, &[]))
 }
 
-/// Like [`tried`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call needs that
-/// reach from the start.
+/// Like [`tried`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call
+/// needs that reach from the start.
 fn tried_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
     tried_with(writer, bound, |writer| {
         writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
@@ -293,7 +293,8 @@ fn measured<T>(run: impl FnOnce() -> T) -> (T, u32) {
     (run(), u32::try_from(peak(0) - before).expect("less than 4 GiB"))
 }
 
-/// Each write first runs without a bound. No bound below its measured peak may admit it, and it must end within that bound.
+/// Each write first runs without a bound. No bound below its measured peak may admit it, and it must end within that
+/// bound.
 #[test]
 fn the_peak_of_an_admitted_write_is_within_its_bound() {
     /// The database's pages and its journal, which are not a part of the bound.
@@ -605,7 +606,8 @@ fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_e
     }
 }
 
-/// Checks that the default bound admits a write, and that it counts at most four times its peak and a quarter of the bound.
+/// Checks that the default bound admits a write, and that it counts at most four times its peak and a quarter of the
+/// bound.
 fn assert_counted_by_its_peak(schema: &str, sql: &str) {
     let (_folder, mut writer) = created(&format!("PRAGMA synchronous = OFF; {TABLES}; {schema}"));
     let mut run = |bound| tried_with_long_reach(&mut writer, bound, sql);

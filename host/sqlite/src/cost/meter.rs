@@ -1,7 +1,8 @@
 //! Counts the steps of a statement against its limit. Three things are counted: SQLite's VM steps, which its progress
-//! handler reports in ticks, and which are multiplied by the weight of the statement's reach ([`super::reach`]) and offset
-//! ([`super::offsets`]); the charges of functions whose work VM steps do not reflect; and bytes written to temporary files. All counts are the
-//! same on every replica, so a statement that exceeds the limit ends at the same point on all of them.
+//! handler reports in ticks, and which are multiplied by the weight of the statement's reach ([`super::reach`]) and
+//! offset ([`super::offsets`]); the charges of functions whose work VM steps do not reflect; and bytes written to
+//! temporary files. All counts are the same on every replica, so a statement that exceeds the limit ends at the same
+//! point on all of them.
 
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU64, Ordering::Relaxed};
 
@@ -107,8 +108,8 @@ impl Meter {
         self.skipped.fetch_add(ticks, Relaxed);
     }
 
-    /// Notes that the next `steps` VM steps are the host's own. A tick is left out as soon as the first of its steps is noted, so
-    /// that the ticks never count more than the guest's steps.
+    /// Notes that the next `steps` VM steps are the host's own. A tick is left out as soon as the first of its steps is
+    /// noted, so that the ticks never count more than the guest's steps.
     pub(crate) fn add_host_steps(&self, steps: i64) {
         let ticks_for = |steps: i64| (steps + STEPS_PER_TICK - 1) / STEPS_PER_TICK;
         let earlier_steps = self.host_steps();
@@ -144,7 +145,7 @@ impl Meter {
         self.ticks.load(Relaxed).saturating_mul(STEPS_PER_TICK)
     }
 
-    /// What those cost.
+    /// What the VM steps of all ticks cost.
     pub(crate) fn ticked(&self) -> i64 {
         self.cost(self.stepped())
     }
@@ -155,6 +156,7 @@ impl Meter {
         self.charged()
     }
 
+    /// The steps that functions, row changes and temporary files have cost so far.
     fn charged(&self) -> i64 {
         let written = temporary::written().saturating_sub(self.written.load(Relaxed));
         self.charged.load(Relaxed).saturating_add_unsigned(written / TEMPORARY_BYTES_PER_STEP)
@@ -165,6 +167,7 @@ impl Meter {
         self.exhausted.load(Relaxed)
     }
 
+    /// Whether the statement has exceeded its limit, or was canceled.
     fn over(&self) -> bool {
         self.ticked().saturating_add(self.charged()) > self.steps_max.load(Relaxed) || self.is_canceled()
     }
@@ -173,9 +176,10 @@ impl Meter {
         self.counting.load(Relaxed)
     }
 
-    /// Counts a tick. Returns whether the statement must be interrupted: at the second tick that finds the limit exceeded.
-    /// When a statement that writes is interrupted, SQLite rolls back the whole transaction; when a function fails, it does
-    /// not. So functions, which are charged ([`Meter::charge`]), have one more tick to end the statement.
+    /// Counts a tick. Returns whether the statement must be interrupted: at the second tick that finds the limit
+    /// exceeded. When a statement that writes is interrupted, SQLite rolls back the whole transaction; when a function
+    /// fails, it does not. So functions, which are charged ([`Meter::charge`]), have one more tick to end the
+    /// statement.
     pub(crate) fn tick(&self) -> bool {
         if self.skipped.load(Relaxed) > 0 {
             self.skipped.fetch_sub(1, Relaxed);

@@ -1,9 +1,10 @@
 //! [`Measurement`]: what the frames of a statement really hold. Everything here decides results.
 //!
-//! The frames are read whenever one begins, and in between by one of two [methods](Method). All readings happen at the same steps
-//! on every replica. The sum must also cover what is loaded before the next reading.
+//! The frames are read whenever one begins, and in between by one of two [methods](Method). All readings happen at the
+//! same steps on every replica. The sum must also cover what is loaded before the next reading.
 //!
-//! With probes, each load is announced, so the sum includes an *allowance* for loads. The frames are read when it is used up.
+//! With probes, each load is announced, so the sum includes an *allowance* for loads. The frames are read when it is
+//! used up.
 //!
 //! With sampling, the frames are read at the first [check](super::paths) after each [`STEPS_PER_MEASUREMENT`]:
 //!
@@ -41,15 +42,16 @@ const ALLOWANCE_SHARE: u32 = 32;
 /// How a measurement gets to read the frames while a program runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Method {
-    /// From SQLite's progress handler. This leaves the statement unchanged, so it can stay in the cache. But whole programs may run
-    /// between two readings, so it suits only small ones.
+    /// From SQLite's progress handler. This leaves the statement unchanged, so it can stay in the cache. But whole
+    /// programs may run between two readings, so it suits only small ones.
     Sampling,
     /// From [probes](crate::vdbe::probes), which must be inserted into the statement first.
     Probes,
 }
 
 impl Method {
-    /// The method for a statement with this reach and this bound. Returns `None` if its estimate is small, and cannot grow.
+    /// The method for a statement with this reach and this bound. Returns `None` if its estimate is small, and cannot
+    /// grow.
     pub(crate) fn choose(reserve: Reserve, reach: i32, bound_bytes: u32, is_ddl: bool) -> Option<Self> {
         let own_bytes = reserve.own_bytes(reach);
         if own_bytes > i64::from(bound_bytes / ESTIMATED_SHARE) {
@@ -60,7 +62,8 @@ impl Method {
         }
         let step_bytes = reserve.called_copy_bytes(reach);
         let unseen_bytes = own_bytes + unseen_by_sampling(reserve, reach, step_bytes);
-        // DDL runs statements of SQLite's own. They call the progress handler too, and so would move the samples and the ticks.
+        // DDL runs statements of SQLite's own. They call the progress handler too, and so would move the samples and
+        // the ticks.
         if is_ddl || unseen_bytes > i64::from(bound_bytes / UNSEEN_SHARE) {
             Some(Self::Probes)
         } else {
@@ -69,7 +72,8 @@ impl Method {
     }
 }
 
-/// The most bytes that subprograms load between two samples, except on their ways out, if one step loads at most `step_bytes`.
+/// The most bytes that subprograms load between two samples, except on their ways out, if one step loads at most
+/// `step_bytes`.
 fn unseen_by_sampling(reserve: Reserve, reach: i32, step_bytes: i64) -> i64 {
     i64::from(STEPS_PER_MEASUREMENT) * step_bytes + 2 * reserve.called_bytes(reach)
 }
@@ -146,23 +150,26 @@ impl Measurement {
         self.method
     }
 
-    /// The most bytes that the statement can hold in short blocks before the next reading; `None` while nothing is read.
+    /// The most bytes that the statement can hold in short blocks before the next reading; `None` while nothing is
+    /// read.
     pub(super) fn bytes(&self) -> Option<i64> {
         let unseen_bytes = match self.method {
             Method::Sampling => unseen_by_sampling(self.reserve, self.reach, self.step_bytes),
-            // No probe announces the cursors that the innermost frame opens, nor the next frame, which exists before it is reported.
+            // No probe announces the cursors that the innermost frame opens, nor the next frame, which exists before it
+            // is reported.
             Method::Probes => self.allowance_bytes + 2 * self.reserve.called_fixed_bytes(),
         };
         self.is_needed.then_some(self.frames_bytes + unseen_bytes)
     }
 
-    /// Whether the running program of the statement is the one that was outlined. SQLite compiles a statement again if it has
-    /// expired, and the new program has no probes.
+    /// Whether the running program of the statement is the one that was outlined. SQLite compiles a statement again if
+    /// it has expired, and the new program has no probes.
     pub(super) fn fits(&self, program: Program<'_>) -> bool {
         self.own_outline.as_ref().is_none_or(|outline| outline.instruction_count == program.instructions.len())
     }
 
-    /// Takes the load that a probe announces from the allowance. If too little is left, reads the frames and renews the allowance.
+    /// Takes the load that a probe announces from the allowance. If too little is left, reads the frames and renews the
+    /// allowance.
     ///
     /// # Safety
     ///

@@ -1,5 +1,5 @@
-//! [`Outline`]: what is known of a program before it runs, from which the bytes of each of its frames follow quickly. Everything
-//! here decides results.
+//! [`Outline`]: what is known of a program before it runs, from which the bytes of each of its frames follow quickly.
+//! Everything here decides results.
 
 use super::{paths, registers::Frame};
 use crate::{
@@ -28,7 +28,8 @@ pub(super) struct Outline {
     watched: Vec<WatchedRegister>,
     /// What a frame has until the statement ends, besides its cursors and the values of its watched registers.
     kept_bytes: i64,
-    /// What it may have in addition until its program ends: the columns of cursors, sorts, JSON documents, and what it loads unseen.
+    /// What it may have in addition until its program ends: the columns of cursors, sorts, JSON documents, and what it
+    /// loads unseen.
     running_bytes: i64,
     cursor_count: i64,
     pub(super) instruction_count: usize,
@@ -44,7 +45,8 @@ impl Outline {
         Self::new(program, reach, |_| reach.into())
     }
 
-    /// Outlines a subprogram without probes. Each of its running frames also counts what it can load [on its way out](paths).
+    /// Outlines a subprogram without probes. Each of its running frames also counts what it can load
+    /// [on its way out](paths).
     pub(super) fn without_probes(program: Program<'_>, reach: i32) -> Self {
         let lengths = lengths::of_registers(program, &[]);
         let mut outline = Self::new(program, reach, |number| lengths[number].min(reach.into()));
@@ -131,16 +133,18 @@ impl Outline {
 /// What a frame is used for now, which decides how its cursors count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameRole {
-    /// The frame of the statement's own program. All its cursors count with a key, because nothing reports that one is opened.
+    /// The frame of the statement's own program. All its cursors count with a key, because nothing reports that one is
+    /// opened.
     Statement,
-    /// Its subprogram runs, or waits for another one. Only its open cursors count with a key. The measurement has room for the
-    /// others once, and not for each level of a cascade, because only the innermost frame can open them.
+    /// Its subprogram runs, or waits for another one. Only its open cursors count with a key. The measurement has room
+    /// for the others once, and not for each level of a cascade, because only the innermost frame can open them.
     RunningSubprogram,
     /// Its subprogram has ended, which closes its cursors and frees its documents, but not its registers.
     EndedSubprogram,
 }
 
-/// The number of JSON documents that a running program may keep: in the cache of its functions, and in each `json_each`.
+/// The number of JSON documents that a running program may keep: in the cache of its functions, and in each
+/// `json_each`.
 fn documents(program: Program<'_>) -> i64 {
     let mut calls = 0;
     let mut tables = 0;

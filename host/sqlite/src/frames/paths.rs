@@ -1,15 +1,17 @@
-//! Finds how many bytes a subprogram can load on its way out: from the return of a subprogram that it has called to its own end,
-//! without passing a *check*. A check is an instruction at which SQLite may call the progress handler. All levels of a cascade can
-//! end along such paths, one after the other, and nothing can measure or stop them. So each level counts its path beforehand.
+//! Finds how many bytes a subprogram can load on its way out: from the return of a subprogram that it has called to its
+//! own end, without passing a *check*. A check is an instruction at which SQLite may call the progress handler. All
+//! levels of a cascade can end along such paths, one after the other, and nothing can measure or stop them. So each
+//! level counts its path beforehand.
 //!
-//! The instructions and the jumps between them are a graph, without the jumps that leave a check. The result is its heaviest path.
+//! The instructions and the jumps between them are a graph, without the jumps that leave a check. The result is its
+//! heaviest path.
 
 use std::{collections::BTreeMap, ffi::c_int};
 
 use crate::vdbe::{Instruction, Program, op};
 
-/// The places to which an instruction can jump by the address in a register. One node stands for each set of them, so that the
-/// number of edges stays proportional to the program.
+/// The places to which an instruction can jump by the address in a register. One node stands for each set of them, so
+/// that the number of edges stays proportional to the program.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Junction {
     /// Where the callers of a subroutine continue.
@@ -43,7 +45,8 @@ impl Graph {
         graph
     }
 
-    /// Adds the edges of an instruction. `is_in_coroutine` says whether it lies in the coroutine that its first operand names.
+    /// Adds the edges of an instruction. `is_in_coroutine` says whether it lies in the coroutine that its first operand
+    /// names.
     fn add(&mut self, address: c_int, instruction: &Instruction, is_in_coroutine: bool) {
         let [p1, p2, p3] = instruction.operands;
         let node = address.unsigned_abs() as usize;

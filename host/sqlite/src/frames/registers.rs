@@ -1,7 +1,8 @@
-//! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of `vdbeInt.h`.
+//! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of
+//! `vdbeInt.h`.
 //!
-//! Only the program puts values there, and a writer has no [pool](crate::heap::turn_off_lookaside) that would round their blocks
-//! up. So what is read at a given step is the same on every replica.
+//! Only the program puts values there, and a writer has no [pool](crate::heap::turn_off_lookaside) that would round
+//! their blocks up. So what is read at a given step is the same on every replica.
 
 use std::{
     ffi::{c_int, c_void},
@@ -76,8 +77,8 @@ fn if_short(bytes: i64) -> i64 {
 }
 
 impl Register {
-    /// The bytes of its short blocks. `is_built` says whether a function may have built its value. Returns `None` while it has the
-    /// state of an aggregate function that only that function can read.
+    /// The bytes of its short blocks. `is_built` says whether a function may have built its value. Returns `None` while
+    /// it has the state of an aggregate function that only that function can read.
     pub(super) fn short_bytes(&self, is_built: bool) -> Option<i64> {
         if self.flags & IS_AGGREGATE != 0 {
             return self.aggregate_bytes();
@@ -88,7 +89,8 @@ impl Register {
         }
         let length = i64::from(self.length);
         if self.flags & HAS_DESTRUCTOR == 0 {
-            // Many instructions turn a reference to another value into a copy, or write out a blob's zeros. So both count already.
+            // Many instructions turn a reference to another value into a copy, or write out a blob's zeros. So both
+            // count already.
             return Some(buffer_bytes.max(self.copy_bytes()));
         }
         let free: unsafe extern "C" fn(*mut c_void) = ffi::sqlite3_free;
@@ -114,8 +116,8 @@ impl Register {
         if_short(i64::from(self.length) + i64::from(zeros))
     }
 
-    /// The bytes of an aggregate function's state, which is in the register's own block. Returns `None` for a function such as
-    /// `group_concat`, whose state points to further blocks.
+    /// The bytes of an aggregate function's state, which is in the register's own block. Returns `None` for a function
+    /// such as `group_concat`, whose state points to further blocks.
     fn aggregate_bytes(&self) -> Option<i64> {
         let state_bytes = if_short(self.buffer_bytes.into());
         // SAFETY: a register with an aggregate's state points to the function, which lasts as long as the connection.
@@ -123,8 +125,8 @@ impl Register {
         match function.name().to_bytes() {
             b"avg" | b"count" | b"sum" | b"total" => Some(state_bytes),
             b"max" | b"min" => {
-                // SAFETY: the state of these two functions is a register with the best value so far, or null if there was no
-                // memory for it.
+                // SAFETY: the state of these two functions is a register with the best value so far, or null if there
+                // was no memory for it.
                 let best_value = unsafe { self.value.cast::<Register>().as_ref() }?;
                 Some(state_bytes + best_value.short_bytes(false)?)
             }
@@ -134,8 +136,8 @@ impl Register {
 }
 
 impl Cursor {
-    /// The room for the key that it saves when its index changes. The real size cannot count, because the layout of pages decides
-    /// whether a cursor saves a key, and which one.
+    /// The room for the key that it saves when its index changes. The real size cannot count, because the layout of
+    /// pages decides whether a cursor saves a key, and which one.
     fn key_bytes(&self) -> i64 {
         if self.is_table == 0 { CURSOR_KEY_BYTES } else { 0 }
     }
@@ -145,8 +147,8 @@ impl Cursor {
         if self.bits & HAS_CACHE == 0 {
             return 0;
         }
-        // SAFETY: the bit says that there is a cache. Its value is an `RCStr`: a block of SQLite's allocator that has the number of
-        // its holders before the text.
+        // SAFETY: the bit says that there is a cache. Its value is an `RCStr`: a block of SQLite's allocator that has
+        // the number of its holders before the text.
         let bytes = unsafe {
             let text = *self.cache;
             if text.is_null() || *text.sub(1) > 1 {
@@ -194,8 +196,9 @@ impl Frame {
         unsafe { (*self.registers.cast::<FrameHead>().sub(1)).callers_registers.addr() }
     }
 
-    /// Empties its registers. When a statement ends, SQLite frees their blocks, but leaves the lengths of the values that they only
-    /// refer to. Those would count in the next run, on the replicas that have the statement in their cache.
+    /// Empties its registers. When a statement ends, SQLite frees their blocks, but leaves the lengths of the values
+    /// that they only refer to. Those would count in the next run, on the replicas that have the statement in their
+    /// cache.
     ///
     /// # Safety
     ///
@@ -220,7 +223,8 @@ impl Frame {
         unsafe { slice::from_raw_parts(self.registers, self.register_count) }
     }
 
-    /// The size of each cursor's own block, which is 0 until the cursor is first opened. The block stays when the cursor is closed.
+    /// The size of each cursor's own block, which is 0 until the cursor is first opened. The block stays when the
+    /// cursor is closed.
     ///
     /// # Safety
     ///

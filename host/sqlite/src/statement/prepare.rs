@@ -35,6 +35,7 @@ pub(super) struct Kind {
 pub(super) struct Prepared<'d> {
     /// `None` only during drop.
     statement: Option<CachedStatement<'d>>,
+    /// Whether the statement returns to the connection's cache.
     keep: bool,
     pub(super) kind: Kind,
     /// The longest offset of the tables that it may use.
@@ -117,11 +118,11 @@ impl<'d> Prepared<'d> {
         Ok(prepared)
     }
 
-    /// Keeps the statement out of the cache, so that its program may be changed. Returns whether it was compiled again for that,
-    /// and so has lost its parameters.
+    /// Keeps the statement out of the cache, so that its program may be changed. Returns whether it was compiled again
+    /// for that, and so has lost its parameters.
     ///
-    /// A statement from the cache may have expired. SQLite would then replace its program at the first step, but only on the
-    /// replicas that had it cached.
+    /// A statement from the cache may have expired. SQLite would then replace its program at the first step, but only
+    /// on the replicas that had it cached.
     pub(super) fn take_out_of_cache(&mut self, context: &Context<'d>, sql: &str) -> Result<bool, SqlEnd> {
         if !self.keep {
             return Ok(false);
@@ -151,9 +152,10 @@ impl<'d> Prepared<'d> {
     }
 }
 
-/// Whether this is a write that has nothing to do in the present schema, and that SQLite therefore calls read-only: `DROP TRIGGER
-/// IF EXISTS`, `CREATE TRIGGER IF NOT EXISTS`, or `REINDEX` without an index. Other statements without columns are read-only
-/// too, and must not run: `VACUUM temp`, and a PRAGMA or COMMIT that the host has left in the cache.
+/// Whether this is a write that has nothing to do in the present schema, and that SQLite therefore calls read-only:
+/// `DROP TRIGGER IF EXISTS`, `CREATE TRIGGER IF NOT EXISTS`, or `REINDEX` without an index. Other statements without
+/// columns are read-only too, and must not run: `VACUUM temp`, and a PRAGMA or COMMIT that the host has left in the
+/// cache.
 fn is_idle_write(statement: &Statement<'_>) -> bool {
     if !statement.readonly() || statement.column_count() != 0 {
         return false;

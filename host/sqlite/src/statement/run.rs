@@ -73,7 +73,8 @@ impl Before {
     }
 }
 
-/// Runs the statement to its end, beginning with this reach, and drops it. It was prepared from `sql`, and has these parameters.
+/// Runs the statement to its end, beginning with this reach, and drops it. It was prepared from `sql`, and has these
+/// parameters.
 pub(super) fn run<'d>(
     context: &mut Context<'d>,
     mut prepared: Prepared<'d>,
@@ -83,18 +84,21 @@ pub(super) fn run<'d>(
     mut reach: i32,
 ) -> Result<Ran, SqlEnd> {
     let kind = prepared.kind;
-    let guarded = context.call.restart_reach.is_some() && !kind.read_only && !kind.ddl;
-    if guarded {
+    // In a restarted call, each statement that writes gets a savepoint, so that the call never has to restart for it
+    // again.
+    let has_savepoint = context.call.restart_reach.is_some() && !kind.read_only && !kind.ddl;
+    if has_savepoint {
         savepoint(context, "SAVEPOINT")?;
     }
     let before = Before::of(context);
     // The names in a message may be longer than in the definition, where the table's stands only once.
     let message_bytes = context.schema_size()?.longest.saturating_mul(2);
     let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
+    let rules = RetryRules { kind, has_savepoint, message_reach };
     let (stepped, then) = loop {
         let measurement = measurement(context, &mut prepared, sql, params, reach)?;
         let stepped = step(context, &mut prepared, sink, reach, measurement)?;
-        match after(context, (kind, guarded), (reach, message_reach), &before, &stepped) {
+        match after(context, rules, reach, &before, &stepped) {
             ControlFlow::Continue(longer) => reach = longer,
             ControlFlow::Break(then) => break (stepped, then),
         }
@@ -103,7 +107,7 @@ pub(super) fn run<'d>(
     if kind.ddl {
         context.forget_schema();
     }
-    if guarded && !context.conn.is_autocommit() {
+    if has_savepoint && !context.conn.is_autocommit() {
         if matches!(then, Then::RollBack(_) | Then::Undone) {
             savepoint(context, "ROLLBACK TO")?;
             context.policy.effects().back_to(&before.effects);
@@ -162,8 +166,8 @@ fn step(
     #[allow(clippy::cast_possible_truncation, reason = "only the lower 32 bits are wanted")]
     let probe_steps = meter.host_steps() as i32;
     let mut steps = i64::from(statement.reset_status(StatementStatus::VmStep).wrapping_sub(probe_steps));
-    // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks. And its counter has 32 bits,
-    // which the migration of a large machine may exceed.
+    // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks. And its counter has
+    // 32 bits, which the migration of a large machine may exceed.
     if kind.ddl || meter.ticked() >= i64::from(i32::MAX) - STEPS_PER_TICK {
         steps = steps.max(meter.stepped());
     }
@@ -187,24 +191,38 @@ fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> Stepped {
     }
 }
 
-/// Decides what follows a run with this reach: another run with a longer one, or the end. `message_reach` is enough for
-/// the text of every constraint.
+/// What decides whether and how a statement may run again. It is the same for all its runs.
+#[derive(Clone, Copy)]
+struct RetryRules {
+    kind: Kind,
+    /// Whether the statement has a savepoint of its own, by which it can be undone.
+    has_savepoint: bool,
+    /// A reach that is enough for the text of every constraint.
+    message_reach: i32,
+}
+
+/// Decides what follows a run with this reach. Returns `Continue` with a longer reach if the statement has changed
+/// nothing and can simply run again, and otherwise `Break` with what its caller must do.
 fn after(
     context: &Context<'_>,
-    (kind, guarded): (Kind, bool),
-    (reach, message_reach): (i32, i32),
+    rules: RetryRules,
+    reach: i32,
     before: &Before,
     stepped: &Stepped,
 ) -> ControlFlow<Then, i32> {
+    let RetryRules { kind, has_savepoint, message_reach } = rules;
     if stepped.exceeded.is_some() {
         return ControlFlow::Break(Then::Done);
     }
     if !kind.read_only && matches!(stepped.taken, Err(SqlEnd::Guest(_))) {
-        // SQLite had made all changes before it returned the first row.
-        return ControlFlow::Break(if guarded { Then::Undone } else { Then::CallAgain(REACH_MIN) });
+        // The guest gets an error for a row, so the statement must be undone. But SQLite had made all its changes
+        // before it returned the first row, and does not undo them.
+        return ControlFlow::Break(if has_savepoint { Then::Undone } else { Then::CallAgain(REACH_MIN) });
     }
     let too_long = match &stepped.failed {
         Some(error) if error.sqlite_error_code() == Some(ErrorCode::TooBig) => true,
+        // SQLite leaves out the name of a constraint if the message would exceed the reach. A longer reach gets the
+        // name.
         Some(SqlError::SqliteFailure(error, Some(message))) if error.code == ErrorCode::ConstraintViolation => {
             message == CONSTRAINT_UNNAMED && reach < message_reach && !kind.ddl && !context.conn.is_autocommit()
         }
@@ -220,7 +238,7 @@ fn after(
     let longer = reach::next(reach, reach_max);
     if kind.ddl {
         ControlFlow::Break(Then::CallAgain(longer))
-    } else if guarded {
+    } else if has_savepoint {
         ControlFlow::Break(Then::RollBack(longer))
     } else if context.policy.effects().so_far().rows_seen != before.effects.rows_seen {
         ControlFlow::Break(Then::CallAgain(REACH_MIN))

@@ -1,4 +1,5 @@
-//! Chooses the first reach of a statement, refuses DDL that no reach suffices for, and decides whether memory is measured.
+//! Chooses the first reach of a statement, refuses DDL that no reach suffices for, and decides whether memory is
+//! measured.
 
 use super::{
     bind::bind,
@@ -23,30 +24,32 @@ use telegraft_ports::MachineFault;
 /// Parameters are taken for a batch if together they are longer than so many of the longest one. Decides results.
 const BATCH_PARAMETERS: usize = 64;
 
-/// The first reach of a statement: at least `least`, unless it is DDL. `definition_bytes` is the length of the longest
-/// definition in the schema. Also tells the statement's reserve how long the parameters are.
+/// The first reach of a statement: at least `reach_min`, unless it is DDL. `definition_bytes` is the length of the
+/// longest definition in the schema. Also tells the statement's reserve how long the parameters are.
 pub(super) fn weigh(
     context: &mut Context<'_>,
     prepared: &mut Prepared<'_>,
     sql: &str,
     params: &[Value],
     definition_bytes: usize,
-    least: i32,
+    reach_min: i32,
 ) -> Result<i32, SqlEnd> {
     let kind = prepared.kind;
-    let passed = params.iter().map(bytes).sum::<usize>();
+    let parameter_bytes = params.iter().map(bytes).sum::<usize>();
     let reserve = prepared.reserve;
     if reserve.is_large() {
         context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths(params)))?;
     }
     if !kind.ddl {
-        let written = context.definitions()?.longest_token().max(literal(sql));
-        let reach_for = |bytes: usize| reach::reach(written.max(bytes), context.call.value_bytes).max(least);
-        // All parameters may become one row. But those of a large batch do not, and their sum would use up its memory.
+        let text_bytes = context.definitions()?.longest_token().max(literal(sql));
+        let reach_for = |bytes: usize| reach::reach(text_bytes.max(bytes), context.call.value_bytes).max(reach_min);
+        // All parameters may become one row, so the reach normally covers their sum. The parameters of a large batch
+        // become many rows, and a reach for their sum would make its estimate of memory far too high, so there the
+        // longest one decides.
         let longest = params.iter().map(bytes).max().unwrap_or(0);
-        let is_batch = !context.bound.admits(2 * reserve.bytes(reach_for(passed)))
-            || (reserve.has_subprograms() && passed > longest * BATCH_PARAMETERS);
-        return Ok(reach_for(if is_batch { longest } else { passed }));
+        let is_batch = !context.bound.admits(2 * reserve.bytes(reach_for(parameter_bytes)))
+            || (reserve.has_subprograms() && parameter_bytes > longest * BATCH_PARAMETERS);
+        return Ok(reach_for(if is_batch { longest } else { parameter_bytes }));
     }
     let restart_reach = context.call.restart_reach.unwrap_or(REACH_MIN);
     let reach = if kind.makes_index {
@@ -56,8 +59,9 @@ pub(super) fn weigh(
         reach::reach(definition_bytes.max(name_bytes(sql)), KEY_BYTES_MAX).max(restart_reach).min(KEY_BYTES_MAX)
     } else {
         // SQLite writes definitions again, with quotes, and they may become longer.
-        let written = (definition_bytes + sql.len().max(passed)).saturating_mul(2).saturating_add(QUOTED_BYTES);
-        reach::reach(written, context.call.value_bytes).max(restart_reach)
+        let text_bytes =
+            (definition_bytes + sql.len().max(parameter_bytes)).saturating_mul(2).saturating_add(QUOTED_BYTES);
+        reach::reach(text_bytes, context.call.value_bytes).max(restart_reach)
     };
     if context.policy.alters() {
         if let Some(why) = refuse_alteration(context, definition_bytes, sql)? {
@@ -68,8 +72,8 @@ pub(super) fn weigh(
     Ok(reach)
 }
 
-/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone. Inserts probes into
-/// the statement if the measurement needs them.
+/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone. Inserts
+/// probes into the statement if the measurement needs them.
 pub(super) fn measurement<'d>(
     context: &Context<'d>,
     prepared: &mut Prepared<'d>,

@@ -1,10 +1,10 @@
 //! Inserts *probes* into a compiled statement: calls to the host before each instruction that loads a value.
 //!
-//! SQLite calls its progress handler only at the jumps of loops. A row of 2,000 columns has no such jump, so the host could
-//! neither measure nor stop the statement while the row is loaded. A probe gives it that chance.
+//! SQLite calls its progress handler only at the jumps of loops. A row of 2,000 columns has no such jump, so the host
+//! could neither measure nor stop the statement while the row is loaded. A probe gives it that chance.
 //!
-//! Jumps refer to addresses, so no instruction can be inserted between two others. Instead the loading instruction moves to a
-//! detour after the program's end, and the probe takes its address:
+//! Jumps refer to addresses, so no instruction can be inserted between two others. Instead the loading instruction
+//! moves to a detour after the program's end, and the probe takes its address:
 //!
 //! | address | instruction | purpose |
 //! |---|---|---|
@@ -36,8 +36,8 @@ const P4_COLLSEQ: i8 = -2;
 /// The fourth operand is a block that SQLite frees with the program.
 const P4_DYNAMIC: i8 = -7;
 
-/// Inserts probes into the statement that was last compiled from `sql`, and into all its subprograms. The statement must not be
-/// running, and must have no probes yet. Returns `None` if there is no such statement, or no memory.
+/// Inserts probes into the statement that was last compiled from `sql`, and into all its subprograms. The statement
+/// must not be running, and must have no probes yet. Returns `None` if there is no such statement, or no memory.
 pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
     let vdbe = find_compiled(conn, sql)?.cast::<Vdbe>().as_ptr();
     // SAFETY: the statement exists and does not run, so nothing else uses its programs. It owns all its subprograms.
@@ -49,8 +49,8 @@ pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
     }
 }
 
-/// If SQLite has reported a probe to the trace callback, returns the loading instruction that follows the probe. Returns `None` if
-/// SQLite has reported the beginning of a program.
+/// If SQLite has reported a probe to the trace callback, returns the loading instruction that follows the probe.
+/// Returns `None` if SQLite has reported the beginning of a program.
 ///
 /// # Safety
 ///
@@ -89,7 +89,8 @@ unsafe fn subprograms(instructions: &[Instruction]) -> BTreeSet<*mut SubProgram>
     subprograms
 }
 
-/// Replaces a program's instructions by a copy that has probes. Returns `None`, and changes nothing, if there is no memory.
+/// Replaces a program's instructions by a copy that has probes. Returns `None`, and changes nothing, if there is no
+/// memory.
 ///
 /// # Safety
 ///
@@ -98,13 +99,13 @@ unsafe fn insert_into_program(first_instruction: &mut *const Instruction, length
     // SAFETY: the caller ensures that the program has so many instructions.
     let original = unsafe { slice::from_raw_parts(*first_instruction, length.unsigned_abs() as usize) };
     let mut probed = with_detours(original);
-    // SQLite keeps a statement's registers in the spare room after its instructions, so the old block must last as long as the
-    // statement. This last instruction never runs, and only owns the block.
+    // SQLite keeps a statement's registers in the spare room after its instructions, so the old block must last as long
+    // as the statement. This last instruction never runs, and only owns the block.
     probed.push(Instruction { p4_kind: P4_DYNAMIC, p4: Operand { pointer: original.as_ptr().cast() }, ..jump_to(0) });
     let probed_length = c_int::try_from(probed.len()).ok()?;
 
-    // SAFETY: the block has room for all instructions, and SQLite frees it with the statement. Each operand that SQLite frees is
-    // in exactly one of them.
+    // SAFETY: the block has room for all instructions, and SQLite frees it with the statement. Each operand that SQLite
+    // frees is in exactly one of them.
     let instructions = unsafe {
         let block = NonNull::new(ffi::sqlite3_malloc64(size_of_val(&probed[..]) as u64))?.cast::<Instruction>();
         ptr::copy_nonoverlapping(probed.as_ptr(), block.as_ptr(), probed.len());
@@ -115,7 +116,8 @@ unsafe fn insert_into_program(first_instruction: &mut *const Instruction, length
             // SQLite passes this pointer to the trace callback as a text. It tells the callback which probe runs.
             instruction.p4.pointer = ptr::from_mut(instruction).cast();
         } else if instruction.p4_kind == P4_FUNCCTX {
-            // SAFETY: the kind says what the operand is. A function finds its instruction and its collation by this address.
+            // SAFETY: the kind says what the operand is. A function finds its instruction and its collation by this
+            // address.
             unsafe { (*instruction.p4.pointer.cast::<FunctionCall>().cast_mut()).address = address };
         }
     }
@@ -135,8 +137,8 @@ fn with_detours(original: &[Instruction]) -> Vec<Instruction> {
         let detour_address = probed.len();
         probed[address] = Instruction { opcode: op::INIT, p4_kind: P4_STATIC, ..jump_to(detour_address) };
 
-        // Functions such as `max` read their collation and a register's number from the instruction before their own. No program
-        // begins with a load, so there is one.
+        // Functions such as `max` read their collation and a register's number from the instruction before their own.
+        // No program begins with a load, so there is one.
         let previous = &original[address - 1];
         let mut entry = jump_to(detour_address + 1);
         if previous.p4_kind == P4_COLLSEQ {
