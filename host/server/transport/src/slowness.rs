@@ -1,8 +1,8 @@
 //! The factor by which the time limits of a connection between hosts are longer than usual.
 //!
-//! Short limits notice a dead connection soon, and end an attempt to connect before TCP begins to wait for seconds between its
-//! packets. But no connection survives them on a link whose round trip is longer. So the host that connects multiplies all
-//! limits by the link's [`Slowness`], and tells that factor to the host that accepts.
+//! Short limits notice a dead connection soon, and end an attempt to connect before TCP begins to wait for seconds
+//! between its packets. But no connection survives them on a link whose round trip is longer. So the host that connects
+//! multiplies all limits by the link's [`Slowness`], and tells that factor to the host that accepts.
 
 use std::time::Duration;
 
@@ -26,12 +26,13 @@ impl Slowness {
         limit.saturating_mul(self.0)
     }
 
-    /// The factor that a link should have after this measurement. It falls only if half of the margin would remain unused,
-    /// because each change needs new connections.
+    /// The factor that a link should have after this measurement. It falls only if half of the margin would remain
+    /// unused, because each change needs new connections.
     pub fn adapted_to(self, round_trip: Duration) -> Self {
         self.clamp(Self::needed_for(round_trip), Self::needed_for(round_trip.saturating_mul(2)))
     }
 
+    /// The smallest power of two whose limits have a safe margin for this round trip, up to [`Self::MAX`].
     fn needed_for(round_trip: Duration) -> Self {
         let mut slowness = Self::NONE;
         while slowness < Self::MAX && slowness.scale(FAST_ROUND_TRIP_MAX) < round_trip {
@@ -45,8 +46,8 @@ impl Slowness {
         format!("{USER_AGENT_PREFIX}{}", self.0)
     }
 
-    /// The factor that a `user-agent` names. The last one counts, because a relayed call begins with the text of its client.
-    /// Older hosts name none.
+    /// The factor that a `user-agent` names. The last one counts, because a relayed call begins with the text of its
+    /// client. Older hosts name none.
     pub fn of_user_agent(user_agent: &str) -> Self {
         let factor = user_agent.rsplit(' ').find_map(|word| word.strip_prefix(USER_AGENT_PREFIX)?.parse().ok());
         factor.map_or(Self::NONE, Self).clamp(Self::NONE, Self::MAX)

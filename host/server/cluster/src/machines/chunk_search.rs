@@ -1,7 +1,9 @@
-//! Continues a rebuild that has found no sound snapshot on this disk: asks the other replicas, and then the backups, for the single
-//! chunks that the snapshots lack. No source has to be whole or trusted, because a chunk counts only if it has the right hash.
+//! Continues a rebuild that has found no sound snapshot on this disk: asks the other replicas, and then the backups,
+//! for the single chunks that the snapshots lack. No source has to be whole or trusted, because a chunk counts only if
+//! it has the right hash.
 //!
-//! Meanwhile the replica also asks for another host's whole state (see `engines`). Whichever succeeds first ends the other.
+//! Meanwhile the replica also asks for another host's whole state (see `engines`). Whichever succeeds first ends the
+//! other.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,12 +25,13 @@ use super::Machine;
 
 /// Maximum number of chunks that a source is asked for at a time: 4 MiB.
 pub(crate) const BATCH_CHUNKS_MAX: usize = 256;
-/// How long another host may take for them. Its disk may be failing too.
+/// How long another host may take for one batch of chunks. Its disk may be failing too.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two rounds doubles from the first to the second value.
+/// The pause after the first round. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The pause at which that doubling ends.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// A pause is also so many times as long as its round, so that a search without hope does not keep the sources busy.
+/// A pause is at least this many times as long as its round, so that a hopeless search does not keep the sources busy.
 const PAUSE_PER_ROUND_TIME: u32 = 4;
 
 /// Has copies of the machines' data outside the replicas, as backups do.
@@ -93,7 +96,7 @@ impl ChunkSearch {
     ///
     /// # Errors
     ///
-    /// If they cannot be written, or the replica no longer needs them.
+    /// Fails if the snapshots cannot be written, or if the replica no longer waits for its data.
     pub async fn mend_from(&mut self, copies: Vec<ChunkCopy>) -> anyhow::Result<()> {
         anyhow::ensure!(self.waits_for_data(), "the replica no longer waits for its data");
         if copies.is_empty() {
@@ -109,6 +112,7 @@ impl ChunkSearch {
         Ok(())
     }
 
+    /// Whether the replica still waits for its data, and has not ended.
     fn waits_for_data(&self) -> bool {
         let status = &self.machine.group.status;
         status.waits_for() == Some(WaitsFor::Data) && !status.has_ended()
@@ -143,6 +147,7 @@ impl ChunkSearch {
         Ok(can_rebuild)
     }
 
+    /// The other hosts that are not down. Empty while some hosts of the cluster do not know requests for single chunks.
     fn peers_to_ask(&self) -> Vec<NodeId> {
         let host = &self.machine.host;
         let directory = host.directory.current();
@@ -153,6 +158,7 @@ impl ChunkSearch {
         host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).collect()
     }
 
+    /// Asks one host for all missing chunks, batch by batch, and mends the snapshots with those that it has.
     async fn ask_peer(&mut self, peer_id: NodeId) -> anyhow::Result<()> {
         for ids in self.missing_batches() {
             let copies = timeout(PEER_TIMEOUT, self.fetch(peer_id, &ids)).await??;
@@ -165,6 +171,8 @@ impl ChunkSearch {
         Ok(())
     }
 
+    /// Fetches one batch of chunks. The host answers with one message for each id, in the same order, and with an empty
+    /// message for a chunk that it lacks.
     async fn fetch(&self, peer_id: NodeId, ids: &[ChunkId]) -> anyhow::Result<Vec<ChunkCopy>> {
         let to_message = |id: &ChunkId| WantedChunk {
             number: id.number as u32,

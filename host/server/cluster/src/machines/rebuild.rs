@@ -1,5 +1,5 @@
-//! Rebuilds the data of a machine that is damaged or lost on this host: from a snapshot and the log, or from another host's
-//! state. The log, which has what this host has promised, stays as it is.
+//! Rebuilds the data of a machine that is damaged or lost on this host: from a snapshot and the log, or from another
+//! host's state. The log, which has what this host has promised, stays as it is.
 
 use std::{
     path::Path,
@@ -38,7 +38,7 @@ impl Machines {
         log: &dyn Storage,
         options: &MachineOptions,
     ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
-        // A database that was set aside has been reported.
+        // A database that is missing because it was set aside as damaged has been reported already.
         let is_lost =
             log.last_index() > 0 && !SnapshotFolder::of(folder).has_database() && !folder.join("damaged").exists();
         if is_lost {
@@ -52,8 +52,8 @@ impl Machines {
         Ok((machine, reader))
     }
 
-    /// Rebuilds the data of a machine that was found to be damaged while it ran, or as an operator has asked. Returns whether the
-    /// machine runs again.
+    /// Rebuilds the data of a machine that was found to be damaged while it ran, or as an operator has asked. Returns
+    /// whether the machine runs again.
     pub(super) async fn rebuild(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
         let group = record.group;
         let Some(trusted) = self.shared.damage.begin(group) else { return true };
@@ -64,7 +64,8 @@ impl Machines {
         }
         let _snapshot_lock = self.snapshot_turn().await;
         let replace = move |machines: &Self, record: &MachineRecord| {
-            // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again and again.
+            // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again
+            // and again.
             if machines.replica(group).is_some() || machines.failed(group).is_none() {
                 machines.stop_one(group);
             }
@@ -73,13 +74,13 @@ impl Machines {
         self.start_after(record, replace).await
     }
 
-    /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one, the machine
-    /// begins empty. The old data and the other snapshots are kept until the machine's next snapshot: they may have the only sound
-    /// copy of a chunk, and the other hosts may have the same problem.
+    /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one,
+    /// the machine begins empty. The old data and the other snapshots are kept until the machine's next snapshot: they
+    /// may have the only sound copy of a chunk, and the other hosts may have the same problem.
     fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
         let reserve_bytes = Space::left_by_machines(&self.shared.host.settings.disk);
         let snapshots = SnapshotFolder::of(&self.machine_folder(record.group)).with_reserve(reserve_bytes);
-        // A single replica has no better source.
+        // The only replica has no better source than its own snapshots, so it may use any of them.
         snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
         Ok(())
@@ -119,8 +120,8 @@ impl Machines {
     }
 }
 
-/// Rebuilds the data of a machine on this host because an operator has asked for it. Returns the index of the newest entry that
-/// it has then.
+/// Rebuilds the data of a machine on this host because an operator has asked for it. Returns the index of the newest
+/// entry that it has then.
 ///
 /// # Errors
 ///
@@ -171,7 +172,8 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
     }
 }
 
-/// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used.
+/// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used, which is
+/// `Index::MAX` if all are trusted.
 fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
     let refuse = |message: String| Err(Refusal::new(Cause::NotChanged, message));
     let failed = |error: anyhow::Error| {

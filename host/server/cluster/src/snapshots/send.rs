@@ -146,7 +146,8 @@ fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
     ReceiverStream::new(queue)
 }
 
-/// Sends those of the wanted chunks that this host has. Its replica may be halted or damaged, since each chunk has the wanted hash.
+/// Sends one message for each wanted chunk, which is empty if this host lacks the chunk. This host's replica may be
+/// halted or damaged: a chunk is sent only if it has the wanted hash.
 async fn send_chunks(machine: Arc<Machine>, wanted: &[WantedChunk]) -> Result<Parts, Refusal> {
     if wanted.len() > BATCH_CHUNKS_MAX {
         return Err(Refusal::bad_call("the request names too many chunks"));

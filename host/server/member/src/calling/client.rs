@@ -76,6 +76,7 @@ impl Call {
         Self { channel: Some(channel), metadata: MetadataMap::new(), timeout: None, link_allowance: Duration::ZERO }
     }
 
+    /// A call with this host's identity. Without a channel it fails with [`Failure::Unknown`].
     fn new(host: &HostState, channel: Option<Channel>) -> Self {
         let mut metadata = MetadataMap::new();
         add_identity(&mut metadata, host);

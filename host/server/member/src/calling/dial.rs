@@ -42,12 +42,13 @@ impl Callee {
 
     /// The member `id` of the cluster of `host`.
     pub fn member(host: &HostState, id: NodeId) -> Self {
-        // A host that starts connects to one after the other.
-        let known = host.member.hosts.len().max(host.directory.current().present().count());
+        // The number of peers comes from the lists of members, because a host that is starting has not added all peers
+        // yet.
+        let member_count = host.member.hosts.len().max(host.directory.current().present().count());
         Self {
             port: host.ports.peer.clone(),
             member: Some((id, CertificateNames::of(host))),
-            peers: known.saturating_sub(1),
+            peers: member_count.saturating_sub(1),
             slowness: Slowness::NONE,
         }
     }
@@ -57,7 +58,8 @@ impl Callee {
         Self { slowness, ..self }
     }
 
-    /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting on a fast link, without the handshake.
+    /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting on a fast link, without the
+    /// handshake.
     pub fn channel(self, endpoint: Endpoint, timeout: Duration) -> Channel {
         let timeout = self.slowness.scale(timeout);
         let Some(tls) = self.port.tls().filter(|tls| tls.settings.plaintext != Plaintext::Send).cloned() else {
@@ -67,6 +69,8 @@ impl Callee {
         dial::as_https(endpoint).connect_with_connector_lazy(connector)
     }
 
+    /// Opens a TLS connection, and checks that its certificate is a host's, and that of the expected member if there is
+    /// one.
     async fn connect(self, tls: Arc<PortTls>, address: String, timeout: Duration) -> Result<Stream, DialError> {
         let config = tls.current().dialer.clone().ok_or("the peer port has no CA")?;
         let socket = socket(&address, timeout).await?;
@@ -88,14 +92,17 @@ impl Callee {
     }
 }
 
-/// Opens a connection. The lookup has no time limit: it keeps its thread anyway, so each further attempt would take another one.
+/// Opens a TCP connection to the first of the name's addresses that answers within `timeout`.
+///
+/// The lookup of the name has no time limit. A lookup that hangs keeps its thread even after a timeout, so each further
+/// attempt would only take another thread.
 async fn socket(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let wait = overdue::begin(Work::Names);
-    let found: Vec<_> = lookup_host(address).await?.collect();
+    let resolved_addresses: Vec<_> = lookup_host(address).await?.collect();
     drop(wait);
     let mut failure = io::Error::other("its name has no address");
-    for one in found {
-        match dial::socket(&one.to_string(), timeout).await {
+    for resolved in resolved_addresses {
+        match dial::socket(&resolved.to_string(), timeout).await {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = error,
         }

@@ -25,15 +25,17 @@ use crate::{host::state::HostState, peers::heartbeats};
 /// Time limit for connecting to a peer. It ends before TCP would repeat a lost first packet, after a second. On a
 /// slow link (`slow_links`), this limit and that of probes are longer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
-/// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer. In a large
-/// cluster, the interval is that of the heartbeats between strangers.
+/// Interval at which a silent connection is probed while it has a call or a stream. In a large cluster, the longer
+/// interval of the heartbeats between strangers is used instead.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for the answer to such a probe, on a fast link.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same interval for the connection of appends, which is closed when that of urgent messages fails.
+/// Interval of the probes on the connection for appends. It can be long, because that connection is also closed when
+/// the one for urgent messages fails.
 const APPENDS_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Version of the protocol between hosts. Raise it only with a change that older hosts would misunderstand; for additions, raise
-/// the feature level.
+/// Version of the protocol between hosts. Raise it only with a change that older hosts would misunderstand; for
+/// additions, raise the feature level.
 const PROTOCOL: u64 = 1;
 
 /// Metadata at the head of every call and stream between hosts: the caller's cluster, identity, addresses and engine.
@@ -82,8 +84,10 @@ pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> 
     Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
-/// Like [`channel`], for the calls of this host's clients. Its window is the largest that HTTP/2 has, so that streams that are not
-/// read stall no others. What waits in them counts for their clients.
+/// Like [`channel`], for the calls that this host relays for its clients.
+///
+/// The connection's window is the largest that HTTP/2 has, so that a stream whose client does not read stalls no other
+/// stream. The bytes that wait in such a stream count toward the memory of its client.
 ///
 /// # Errors
 ///
@@ -97,6 +101,7 @@ pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
     Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
+/// The HTTP/2 settings that all connections to other hosts share.
 fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
@@ -198,21 +203,23 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
         text.ok_or_else(|| refuse(format!("a call between hosts must carry the metadata `{key}`")))
     };
     let number = |key| text(key)?.parse().map_err(|_| refuse(format!("the metadata `{key}` must be a number")));
-    let ours = &host.member;
+    let membership = &host.member;
+    // A process that is about to start asks whether its host runs already. It is always refused. Only if it has a copy
+    // of this host's data folder does the refusal name this host as the original.
     if metadata.contains_key(STARTING_KEY) {
         let is_copy =
-            text(FOLDER_KEY)? == host.folder_id.to_string() && text(CLUSTER_KEY)? == ours.cluster_id.to_string();
+            text(FOLDER_KEY)? == host.folder_id.to_string() && text(CLUSTER_KEY)? == membership.cluster_id.to_string();
         return Err(if is_copy {
             host.outsiders.refuse_duplicate(host.id(), text(PEER_ADDRESS_KEY)?, &host.address.peer)
         } else {
             Refusal::new(Cause::NoMember, "this is another host than the caller")
         });
     }
-    let theirs = text(CLUSTER_KEY)?;
-    if theirs != ours.cluster_id.to_string() {
+    let caller_cluster_id = text(CLUSTER_KEY)?;
+    if caller_cluster_id != membership.cluster_id.to_string() {
         let message = format!(
-            "this is host {} of cluster `{}` ({}), but the caller belongs to another cluster ({theirs}): is an address wrong?",
-            ours.host_id, ours.cluster, ours.cluster_id
+            "this is host {} of cluster `{}` ({}), but the caller belongs to another cluster ({caller_cluster_id}): is an address wrong?",
+            membership.host_id, membership.cluster, membership.cluster_id
         );
         return Err(refuse(message));
     }
@@ -234,7 +241,7 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
         let message = format!(
             "hosts of one cluster must have the same timing, or leases are not safe: host {id} has {timing_theirs}, host {} \
              has {timing_ours}",
-            ours.host_id
+            membership.host_id
         );
         return Err(Refusal::new(Cause::NoMember, message));
     }
@@ -243,8 +250,11 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     Ok(Caller { address: HostAddress { id, client, peer }, as_of: number(DIRECTORY_KEY)? })
 }
 
-/// Refuses a host with another protocol, or without the cluster's feature `level`. Versions before feature level 9 name neither:
-/// they have the first protocol, and stop by themselves when the cluster uses what they lack.
+/// Refuses the host `id` if it has another version of the protocol, or does not understand the cluster's feature
+/// `level`.
+///
+/// Versions before feature level 9 send neither number, and are accepted. They have the first protocol, and stop by
+/// themselves when the cluster uses something that they lack.
 fn check_version(metadata: &MetadataMap, id: NodeId, level: u32) -> Result<(), Refusal> {
     let number = |key| metadata.get(key).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let message = match (number(PROTOCOL_KEY).unwrap_or(1), number(LEVEL_KEY)) {

@@ -1,8 +1,8 @@
 //! Finds out when the [`Slowness`] of the link to a peer has changed.
 //!
-//! A failed connection does not say whether its link is slow or cut. Longer limits after each failure would delay the return
-//! from every partition. So the usual attempts continue unchanged, while a separate connection with the longest limits measures
-//! the round trip. Only a peer that answers there changes the limits.
+//! A failed connection does not say whether its link is slow or cut. Longer limits after each failure would delay the
+//! return from every partition. So the usual attempts continue unchanged, while a separate connection with the longest
+//! limits measures the round trip. Only a peer that answers there changes the limits.
 
 use std::time::{Duration, Instant};
 
@@ -51,6 +51,7 @@ async fn changed_round_trip(host: &HostState, peer: &PeerState) -> Option<Durati
     Some(shortest)
 }
 
+/// The round trip of one small call over `channel`. `None` if the call fails.
 async fn time_call(host: &HostState, channel: &Channel) -> Option<Duration> {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
     let started_at = Instant::now();

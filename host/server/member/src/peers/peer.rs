@@ -51,7 +51,8 @@ pub struct PeerState {
     pub digests: WaitingDigests,
     /// The time of the last call that the peer has answered from memory. Zero until one was measured.
     pub round_trip: Mutex<Duration>,
-    /// The factor for the time limits of the connections to the peer. Another factor needs new connections, and so a new state.
+    /// The factor for the time limits of the connections to the peer. Another factor needs new connections, and so a
+    /// new state.
     pub slowness: Slowness,
     /// Notified when `slowness` may be wrong, so that `slow_links` measures the link.
     pub link_check: Notify,

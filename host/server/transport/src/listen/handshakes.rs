@@ -39,7 +39,8 @@ use crate::{
 
 /// Time limit for a handshake, from when the connection is accepted.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The same on the peer port, where the link may be of any slowness. The handshake needs one round trip after that moment.
+/// Time limit for a handshake on the peer port, where the link may be of any slowness. After the connection is
+/// accepted, the handshake needs one more round trip.
 const PEER_TIMEOUT: Duration = Slowness::MAX.scale(Duration::from_secs(1));
 /// Maximum number of handshakes of one port. Each may buffer 64 KiB.
 const HANDSHAKES_MAX: u64 = 2_048;

@@ -53,8 +53,8 @@ pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
 /// cancels them all at once, which a busy host may see late. It is necessary because HTTP/2 does not count these calls
 /// as concurrent streams, so they could fill the host's memory.
 const CANCELED_CALLS_MAX: usize = 1024;
-/// Maximum number of concurrent streams of a peer's connection, which may carry the calls of all of its clients. More than the
-/// default memory has room for, so that one client cannot take all of them.
+/// Maximum number of concurrent streams of a peer's connection, which may carry the calls of all of its clients. More
+/// than the default memory has room for, so that one client cannot take all of them.
 const PEER_STREAMS_MAX: u32 = 131_072;
 /// Room for the metadata that a host adds to a call that it forwards, in bytes.
 const PEER_METADATA_BYTES: u32 = 32 << 10;
@@ -81,14 +81,15 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
     };
     let listener =
         listener.with_context(|| format!("cannot listen on {address} ({key}): is another process using it?"))?;
-    // Connections inherit the system's probes. Over HTTP/1.1, only they notice that the client of an idle stream has vanished.
+    // Accepted connections inherit TCP keep-alive from this socket. Over HTTP/1.1, only those probes notice that the
+    // client of an idle stream has vanished.
     let socket = listener.as_fd().try_clone_to_owned().map(|copy| TcpSocket::from_std_stream(copy.into()));
     socket.and_then(|socket| socket.set_keepalive(true)).with_context(|| format!("cannot set up {address} ({key})"))?;
     Ok(listener)
 }
 
-/// Serves clients until the host stops, and then until their calls have ended. Uses hyper directly: tonic's server has a
-/// fixed idle time for HTTP/1.1, which is shorter than that of load balancers.
+/// Serves clients until the host stops, and then until their calls have ended. Uses hyper directly: tonic's server has
+/// a fixed idle time for HTTP/1.1, which is shorter than that of load balancers.
 pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -> anyhow::Result<()>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
@@ -109,6 +110,7 @@ where
     Ok(())
 }
 
+/// The settings of HTTP/1.1 and HTTP/2 for the connections of clients.
 fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     let settings = &incoming.port.bounds.settings;
@@ -117,8 +119,9 @@ fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
     builder
         .http2()
         .timer(TokioTimer::new())
-        // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
-        // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
+        // Far more than the window of one stream. A stream that is not read for a while must neither block the other
+        // calls of its connection, nor exceed the transport's limit of small unread frames, which grows with this
+        // window.
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(u32::try_from(settings.streams_max).unwrap_or(u32::MAX))
         .max_header_list_size(header_bytes_max(incoming))
@@ -145,14 +148,16 @@ async fn serve_client<S>(
     let for_upgrades = closing.clone();
     let answer = service_fn(move |mut request: Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(remote.clone());
-        // A WebSocket outlasts this function. With this, it learns of the host's stop, and the host waits for it.
+        // A WebSocket outlasts this function. Through this receiver it learns of the host's stop, and the host waits
+        // until the receiver is dropped.
         if request.headers().contains_key(http::header::UPGRADE) {
             request.extensions_mut().insert(for_upgrades.clone());
         }
         let port = port.clone();
         let version = request.version();
         routes.clone().oneshot(request.map(Body::new)).map_ok(move |mut response| {
-            // HTTP/1.1 cannot close an idle connection without the risk that a request is on its way. HTTP/2 has GOAWAY for that.
+            // HTTP/1.1 cannot close an idle connection without the risk that a request is on its way. HTTP/2 has GOAWAY
+            // for that.
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             if version < Version::HTTP_2 && !is_upgrade && !port.keeps_alive() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -201,8 +206,8 @@ fn note_slowness(request: Request<Body>) -> Request<Body> {
 
 /// Serves metrics and health until the host stops.
 pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
-    // With HTTP/2, each of the port's few connections could have hundreds of requests under way. The plain health check is
-    // answered at once, and Caddy makes it with HTTP/2 if it passes gRPC to the host.
+    // With HTTP/2, each of the port's few connections could have hundreds of requests under way. The plain health check
+    // is answered at once, and Caddy makes it with HTTP/2 if it passes gRPC to the host.
     let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| {
         let is_plain_check = request.uri().path() == "/readyz" && request.uri().query().is_none();
         if request.version() == Version::HTTP_2 && !is_plain_check {
@@ -216,12 +221,13 @@ pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) ->
         .context("the HTTP server failed")
 }
 
-/// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is checked
-/// later and has a message that explains it.
+/// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is
+/// checked later and has a message that explains it.
 fn header_bytes_max(incoming: &Incoming) -> u32 {
     u32::try_from(incoming.port.bounds.settings.metadata_bytes_max * 2).unwrap_or(u32::MAX)
 }
 
+/// Waits until the host stops.
 async fn until(mut stopped: Stopped) {
     // `changed` fails when the sender is dropped.
     while stopped.changed().await.is_ok() {}

@@ -1,5 +1,5 @@
-//! Notices that the host at the other end of an accepted connection is gone. HTTP/2 sends the probes, but has only one time limit
-//! for all connections of a port. So the limit for each link's [`Slowness`] is enforced here.
+//! Notices that the host at the other end of an accepted connection is gone. HTTP/2 sends the probes, but has only one
+//! time limit for all connections of a port. So the limit for each link's [`Slowness`] is enforced here.
 
 use std::{pin::Pin, task::Context, time::Duration};
 
@@ -7,9 +7,10 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::slowness::Slowness;
 
-/// Interval at which a silent peer's connection is probed, and time limit for the peer's answer on a fast link. After their sum, a
-/// host that was cut off no longer counts as connected. Each probe wakes both hosts.
+/// Interval at which a silent peer's connection is probed. Each probe wakes both hosts.
 pub const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// Time limit for the peer's answer on a fast link. After the interval and this limit, a host that was cut off no
+/// longer counts as connected.
 pub const PEER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Times the silence of one peer's connection.
