@@ -14,22 +14,22 @@ use crate::{
     tree::{self, Json, Members},
 };
 
-/// Maximum number of messages inside each other. A level of JSON may be two, such as a `Value` and its `Struct`. A module
-/// can also define a well-known type that contains itself.
+/// Maximum number of messages inside each other. A level of JSON may be two, such as a `Value` and its `Struct`. A
+/// module can also define a well-known type that contains itself.
 const DEPTH_MAX: usize = 2 * tree::DEPTH_MAX + 2;
 /// The message that stands for any JSON.
 const VALUE: &str = "google.protobuf.Value";
 
-/// The form of a message's JSON.
+/// The form of a message's JSON. Well-known types have special forms.
 #[derive(PartialEq, Eq)]
 enum Form {
-    /// An object with its fields.
+    /// An object with the message's fields.
     Fields,
-    /// That of its first field.
+    /// The JSON of the message's first field, as for `StringValue` or `Struct`.
     Wrapper,
-    /// A text.
+    /// A string, as for `Timestamp`.
     Text,
-    /// That of one of its fields.
+    /// Any JSON. Its type chooses the field of `google.protobuf.Value`.
     Value,
     /// An object with `@type`.
     Any,
@@ -78,7 +78,8 @@ pub(crate) fn encode(message: &MessageDescriptor, json: &Json<'_>, depth: usize)
     if depth > DEPTH_MAX {
         return Err(Mismatch::new(format_args!("recursion limit exceeded: there are more than {DEPTH_MAX} messages")));
     }
-    let number = match (form_of(message), json) {
+    // The remaining forms stand for a single field, whose number follows from the form and the JSON's type.
+    let field_number = match (form_of(message), json) {
         (Form::Fields, Json::Object(members)) => return encode_fields(message, members.iter(), depth),
         (Form::Any, Json::Object(members)) => return encode_any(message, members, depth),
         (Form::Fields | Form::Any, _) => return Err(json.is_not("an object")),
@@ -92,22 +93,23 @@ pub(crate) fn encode(message: &MessageDescriptor, json: &Json<'_>, depth: usize)
         (Form::Value, Json::List(_)) => 6,
     };
     let mut out = Vec::new();
-    Field::numbered(message, number)?.write(json, depth, &mut out)?;
+    Field::numbered(message, field_number)?.write(json, depth, &mut out)?;
     Ok(out)
 }
 
 fn encode_text(message: &MessageDescriptor, text: &str) -> Result<Vec<u8>, Mismatch> {
-    let read = DynamicMessage::deserialize(message.clone(), serde_json::Value::from(text));
-    read.map(|read| read.encode_to_vec()).map_err(Mismatch::new)
+    let parsed = DynamicMessage::deserialize(message.clone(), serde_json::Value::from(text));
+    parsed.map(|parsed| parsed.encode_to_vec()).map_err(Mismatch::new)
 }
 
-/// Of a field that occurs twice, the last counts.
+/// Encodes an object's members as the fields of a message, ordered by number. If a field occurs twice, the last one
+/// counts.
 fn encode_fields<'m, 'j: 'm>(
     message: &MessageDescriptor,
     members: impl Iterator<Item = &'m (std::borrow::Cow<'j, str>, Json<'j>)>,
     depth: usize,
 ) -> Result<Vec<u8>, Mismatch> {
-    let mut given = BTreeMap::new();
+    let mut fields_by_number = BTreeMap::new();
     let mut oneofs = BTreeMap::new();
     for (name, json) in members {
         let (field, oneof) = match message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name)) {
@@ -125,10 +127,10 @@ fn encode_fields<'m, 'j: 'm>(
         {
             return Err(Mismatch::new(format_args!("multiple fields provided for oneof '{}'", shown(oneof.name()))));
         }
-        given.insert(field.number, (field, name, json));
+        fields_by_number.insert(field.number, (field, name, json));
     }
     let mut out = Vec::new();
-    for (field, name, json) in given.into_values() {
+    for (field, name, json) in fields_by_number.into_values() {
         field.write(json, depth, &mut out).map_err(|mismatch| mismatch.within(name))?;
     }
     Ok(out)
@@ -138,6 +140,8 @@ fn unrecognized(name: &str) -> Mismatch {
     Mismatch::new(format_args!("unrecognized field name '{}'", shown(name)))
 }
 
+/// Encodes a `google.protobuf.Any`. Beside `@type`, the object has the fields of the contained message, or only `value`
+/// if that message is a well-known type with a special form.
 fn encode_any(any: &MessageDescriptor, members: &Members<'_>, depth: usize) -> Result<Vec<u8>, Mismatch> {
     let url = match members.iter().find(|(name, _)| name == "@type") {
         Some((_, Json::Text(url))) => url,
@@ -145,11 +149,11 @@ fn encode_any(any: &MessageDescriptor, members: &Members<'_>, depth: usize) -> R
         None if members.is_empty() => return Ok(Vec::new()),
         None => return Err(Mismatch::new("expected the field '@type'")),
     };
-    let named = |name| {
+    let find_message = |name| {
         any.parent_pool().get_message_by_name(name).or_else(|| DescriptorPool::global().get_message_by_name(name))
     };
     let unknown = || Mismatch::new(format_args!("the type '{}' is not known", shown(url)));
-    let message = url.rsplit_once('/').and_then(|(_, name)| named(name)).ok_or_else(unknown)?;
+    let message = url.rsplit_once('/').and_then(|(_, name)| find_message(name)).ok_or_else(unknown)?;
     let rest = members.iter().filter(|(name, _)| name != "@type");
     // Implementations differ on whether `Empty` is written with `value`.
     let is_empty_with_value = message.full_name() == "google.protobuf.Empty" && rest.clone().next().is_some();
@@ -170,7 +174,7 @@ impl Field {
         message.get_field(number).map(|field| field!(field)).ok_or_else(lacking)
     }
 
-    /// Whether `null` is a value of the field. Otherwise it stands for none.
+    /// Whether `null` is a value of the field. Otherwise `null` means that the field is not set.
     fn takes_null(&self) -> bool {
         match &self.kind {
             Kind::Message(message) => !self.is_list && message.full_name() == VALUE,
@@ -179,6 +183,7 @@ impl Field {
         }
     }
 
+    /// Appends the field with its key. A default value is omitted, unless the field has presence.
     fn write(&self, json: &Json<'_>, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
         match (json, &self.kind) {
             (Json::Object(members), Kind::Message(entry)) if self.is_map => self.write_map(entry, members, depth, out),
@@ -207,6 +212,7 @@ impl Field {
         Ok(())
     }
 
+    /// Appends the entries of a map, sorted by their encoded keys, so that equal maps give equal bytes.
     fn write_map(
         &self,
         entry: &MessageDescriptor,
@@ -214,19 +220,21 @@ impl Field {
         depth: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), Mismatch> {
-        let keys = Self::numbered(entry, 1)?;
-        let values = Self::numbered(entry, 2)?;
+        let key_field = Self::numbered(entry, 1)?;
+        let value_field = Self::numbered(entry, 2)?;
         let mut entries = BTreeMap::new();
         for (name, json) in members {
-            let key = match (&keys.kind, name.parse()) {
+            let key = match (&key_field.kind, name.parse()) {
                 (Kind::Bool, Ok(truth)) => Json::Bool(truth),
                 _ => Json::Text(name.as_ref().into()),
             };
-            let mut of_key = Vec::new();
-            let mut of_value = Vec::new();
-            let written = keys.write(&key, depth, &mut of_key).and_then(|()| values.write(json, depth, &mut of_value));
+            let mut encoded_key = Vec::new();
+            let mut encoded_value = Vec::new();
+            let written = key_field
+                .write(&key, depth, &mut encoded_key)
+                .and_then(|()| value_field.write(json, depth, &mut encoded_value));
             written.map_err(|mismatch| mismatch.within(name))?;
-            entries.insert(of_key, of_value);
+            entries.insert(encoded_key, encoded_value);
         }
         for (key, value) in entries {
             self.put(Encoded(WireType::LengthDelimited, [key, value].concat()), out);

@@ -39,23 +39,23 @@ impl Encoded {
 
 /// Encodes a value of any type but a message.
 pub(crate) fn encode(kind: &Kind, json: &Json<'_>) -> Result<Encoded, Mismatch> {
-    let four = |bytes: [u8; 4]| Encoded(WireType::ThirtyTwoBit, bytes.into());
-    let eight = |bytes: [u8; 8]| Encoded(WireType::SixtyFourBit, bytes.into());
+    let fixed32 = |bytes: [u8; 4]| Encoded(WireType::ThirtyTwoBit, bytes.into());
+    let fixed64 = |bytes: [u8; 8]| Encoded(WireType::SixtyFourBit, bytes.into());
     let zigzag = |number: i64| varint(((number << 1) ^ (number >> 63)).cast_unsigned());
     let signed = |number: i64| varint(number.cast_unsigned());
     Ok(match (kind, json) {
-        (Kind::Double, _) => eight(float::<f64>(json, "a double")?.to_le_bytes()),
-        (Kind::Float, _) => four(float::<f32>(json, "a float")?.to_le_bytes()),
+        (Kind::Double, _) => fixed64(float::<f64>(json, "a double")?.to_le_bytes()),
+        (Kind::Float, _) => fixed32(float::<f32>(json, "a float")?.to_le_bytes()),
         (Kind::Int32, _) => signed(integer::<i32>(json, "an int32")?.into()),
         (Kind::Int64, _) => signed(integer(json, "an int64")?),
         (Kind::Uint32, _) => varint(integer::<u32>(json, "a uint32")?.into()),
         (Kind::Uint64, _) => varint(integer(json, "a uint64")?),
         (Kind::Sint32, _) => zigzag(integer::<i32>(json, "an int32")?.into()),
         (Kind::Sint64, _) => zigzag(integer(json, "an int64")?),
-        (Kind::Fixed32, _) => four(integer::<u32>(json, "a uint32")?.to_le_bytes()),
-        (Kind::Fixed64, _) => eight(integer::<u64>(json, "a uint64")?.to_le_bytes()),
-        (Kind::Sfixed32, _) => four(integer::<i32>(json, "an int32")?.to_le_bytes()),
-        (Kind::Sfixed64, _) => eight(integer::<i64>(json, "an int64")?.to_le_bytes()),
+        (Kind::Fixed32, _) => fixed32(integer::<u32>(json, "a uint32")?.to_le_bytes()),
+        (Kind::Fixed64, _) => fixed64(integer::<u64>(json, "a uint64")?.to_le_bytes()),
+        (Kind::Sfixed32, _) => fixed32(integer::<i32>(json, "an int32")?.to_le_bytes()),
+        (Kind::Sfixed64, _) => fixed64(integer::<i64>(json, "an int64")?.to_le_bytes()),
         (Kind::Enum(values), _) => signed(number_in(values, json)?.into()),
         (Kind::Bool, Json::Bool(truth)) => varint((*truth).into()),
         (Kind::Bool, _) => return Err(json.is_not("true or false")),
@@ -85,7 +85,8 @@ fn digits<'j>(json: &'j Json<'_>) -> Option<&'j str> {
     }
 }
 
-/// The nearest value of the type. A number that would be rounded to infinity is a mistake.
+/// Parses a number as the nearest value of the type. A word such as `Infinity` or `NaN` is accepted, but digits that
+/// would be rounded to infinity are an error.
 fn float<F: FromStr + Into<f64> + Copy>(json: &Json<'_>, expected: &str) -> Result<F, Mismatch> {
     let read = |text: &str| {
         let is_word = !text.contains(|letter: char| letter.is_ascii_digit());
@@ -98,22 +99,23 @@ fn integer<I: TryFrom<i128>>(json: &Json<'_>, expected: &str) -> Result<I, Misma
     digits(json).and_then(whole).and_then(|number| number.try_into().ok()).ok_or_else(|| json.is_not(expected))
 }
 
-/// The exact value of a decimal number such as `-1.50e3`. `None` unless it is whole, and fits.
+/// The exact value of a decimal number such as `-1.50e3`. `None` if the number has a fraction, or does not fit.
 fn whole(text: &str) -> Option<i128> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (before, after) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let all = [before.strip_prefix(['-', '+']).unwrap_or(before), after].concat();
+    let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [integer_part.strip_prefix(['-', '+']).unwrap_or(integer_part), fraction].concat();
     let exponent: i64 = exponent.parse().ok()?;
-    if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let significant = all.trim_end_matches('0');
+    let significant = digits.trim_end_matches('0');
     if significant.is_empty() {
         return Some(0);
     }
-    let zeros = exponent.checked_add((all.len() - significant.len()) as i64 - after.len() as i64)?;
-    let size = significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros.try_into().ok()?)?)?;
-    Some(if before.starts_with('-') { -size } else { size })
+    let power_of_ten = exponent.checked_add((digits.len() - significant.len()) as i64 - fraction.len() as i64)?;
+    let magnitude =
+        significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(power_of_ten.try_into().ok()?)?)?;
+    Some(if integer_part.starts_with('-') { -magnitude } else { magnitude })
 }
 
 /// The number of an enum's value, which is given by its name or its number.
@@ -140,7 +142,8 @@ pub(crate) fn value_of(json: &Json<'_>) -> Result<Value, Mismatch> {
             Value::Object(members.collect::<Result<_, Mismatch>>()?)
         }
         Json::Number(text) => {
-            // `1.0` stays as it is written, and so does negative zero.
+            // `1.0` and negative zero stay floats. A whole number with a point or an exponent becomes an integer only
+            // if it is too large for a double to hold exactly.
             let is_plain = !text.contains(['.', 'e', 'E']) && *text != "-0";
             let exact = whole(text).filter(|number| is_plain || number.unsigned_abs() > 1 << f64::MANTISSA_DIGITS);
             match exact.and_then(serde_json::Number::from_i128) {

@@ -23,7 +23,7 @@ pub(crate) enum Json<'j> {
 }
 
 impl Json<'_> {
-    /// The mistake that this value is in place of what is `expected`.
+    /// The error for finding this value where `expected` should be.
     pub(crate) fn is_not(&self, expected: &str) -> Mismatch {
         let found = match self {
             Self::Null => "null".to_owned(),
@@ -50,17 +50,21 @@ pub(crate) fn parse(json: &[u8]) -> Result<Json<'_>, Mismatch> {
 struct Reader<'j>(&'j str);
 
 impl<'j> Reader<'j> {
-    /// Skips spaces and separators. Then takes `token`, if it is next.
+    /// Skips spaces and separators, and then consumes `token` if it is next. Returns whether it was.
     fn takes(&mut self, token: &str) -> bool {
         self.0 = self.0.trim_start_matches([' ', '\t', '\n', '\r', ',', ':']);
         self.0.strip_prefix(token).map(|rest| self.0 = rest).is_some()
     }
 
+    /// Consumes the next `bytes` bytes. Taking none is an error, so that every loop of the reader makes progress.
     fn take(&mut self, bytes: usize) -> Result<&'j str, Mismatch> {
-        let split = self.0.split_at_checked(bytes).filter(|_| bytes > 0);
-        let (token, rest) = split.ok_or_else(|| Mismatch::new("the JSON is incomplete"))?;
-        self.0 = rest;
-        Ok(token)
+        match self.0.split_at_checked(bytes) {
+            Some((token, rest)) if bytes > 0 => {
+                self.0 = rest;
+                Ok(token)
+            }
+            _ => Err(Mismatch::new("the JSON is incomplete")),
+        }
     }
 
     fn value(&mut self, depth: usize) -> Result<Json<'j>, Mismatch> {
@@ -98,6 +102,7 @@ impl<'j> Reader<'j> {
         })
     }
 
+    /// Consumes a string with its quotes. It is borrowed from the text unless it has escapes.
     fn text(&mut self) -> Result<Cow<'j, str>, Mismatch> {
         let bytes = self.0.as_bytes();
         let mut end = 1;

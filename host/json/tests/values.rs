@@ -1,4 +1,5 @@
-//! Compares the encoded messages with their text format as `prost-reflect` reads it, and with bytes where that is not exact.
+//! Compares the encoded messages with their text format as `prost-reflect` reads it, and with bytes where that is not
+//! exact.
 
 use std::{fs, sync::LazyLock};
 
