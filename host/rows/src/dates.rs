@@ -49,12 +49,15 @@ pub(crate) fn is_iso(text: &str) -> bool {
     readable(text).is_some_and(|readable| readable == text)
 }
 
-/// A date in ISO 8601 as SQLite's functions read it, which know an offset only as `Z` or like `+01:00`.
+/// Converts a date in ISO 8601 to a form that SQLite's functions read: they know an offset only as `Z` or like
+/// `+01:00`. Returns `None` if the text is not such a date.
 pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
     let (date, time) = text.split_at_checked(10)?;
     let mut parts = date.split('-');
     let mut next = |digits| parts.next().filter(|part| part.len() == digits).and_then(number);
-    exists(next(4)?, next(2)?, next(2)?).then_some(())?;
+    if !exists(next(4)?, next(2)?, next(2)?) {
+        return None;
+    }
     if time.is_empty() {
         return Some(text.into());
     }
@@ -65,9 +68,9 @@ pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
     let is_clock = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
         [hour, minute] => is_below(hour, 24) && is_below(minute, 60) && !clock.contains('.'),
         [hour, minute, second, ref fraction @ ..] => {
-            let has_signs =
+            let has_separators =
                 clock.bytes().filter(|byte| !byte.is_ascii_digit()).eq(b"::.".iter().copied().take(2 + fraction.len()));
-            has_signs
+            has_separators
                 && is_below(hour, 24)
                 && is_below(minute, 60)
                 && is_below(second, 60)
@@ -75,22 +78,25 @@ pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
         }
         _ => false,
     };
-    is_clock.then_some(())?;
-    let before = &text[..text.len() - zone.len()];
+    if !is_clock {
+        return None;
+    }
+    let without_zone = &text[..text.len() - zone.len()];
     let (sign, offset) = match zone.trim() {
         "" | "Z" => return Some(text.into()),
-        "UTC" | "GMT" => return Some(format!("{before}Z").into()),
+        "UTC" | "GMT" => return Some(format!("{without_zone}Z").into()),
         zone => zone.split_at_checked(1).filter(|(sign, _)| matches!(*sign, "+" | "-"))?,
     };
     let (hours, rest) = offset.split_at_checked(2)?;
     let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
-    let readable =
-        || if rest.starts_with(':') { text.into() } else { format!("{before}{sign}{hours}:{minutes}").into() };
-    (is_below(hours, 15) && is_below(minutes, 60)).then(readable)
+    if !is_below(hours, 15) || !is_below(minutes, 60) {
+        return None;
+    }
+    Some(if rest.starts_with(':') { text.into() } else { format!("{without_zone}{sign}{hours}:{minutes}").into() })
 }
 
 fn number(text: &str) -> Option<u32> {
-    is_digits(text).then(|| text.parse().ok())?
+    if is_digits(text) { text.parse().ok() } else { None }
 }
 
 fn exists(year: u32, month: u32, day: u32) -> bool {
@@ -106,7 +112,8 @@ fn days_in(year: u32, month: u32) -> u32 {
     }
 }
 
-/// The date that a spreadsheet means by a number of four or five digits: the days since 1899-12-30, and a fraction for the time.
+/// The date that a spreadsheet means by a number of four or five digits: the days since 1899-12-30, and a fraction for
+/// the time.
 pub(crate) fn of_serial(text: &str) -> Option<String> {
     const DAY_SECONDS: u32 = 86_400;
     let (days, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
@@ -117,7 +124,8 @@ pub(crate) fn of_serial(text: &str) -> Option<String> {
     let mut day = 30 + days + seconds / DAY_SECONDS;
     while day > days_in(year, month) {
         day -= days_in(year, month);
-        (year, month) = (year + month / 12, month % 12 + 1);
+        year += month / 12;
+        month = month % 12 + 1;
     }
     let time = format!(" {:02}:{:02}:{:02}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
     Some(format!("{year}-{month:02}-{day:02}{}", if seconds > 0 { &time } else { "" }))
@@ -143,24 +151,28 @@ pub(crate) fn read(text: &str) -> Option<Readings> {
     else {
         return None;
     };
-    let short = |part: &str| number(part).filter(|_| part.len() <= 2);
-    // Each is a month and a day.
+    let short = |part: &str| if part.len() <= 2 { number(part) } else { None };
+    // Each reading is a pair of month and day. There is a second reading only if the order of the two is ambiguous.
     let (year, day_first, month_first) = match (month_named(first), month_named(second)) {
         (Some(month), _) => (third, (month, short(second)?), None),
         (_, Some(month)) => (third, (month, short(first)?), None),
-        // Three numbers with spaces are a telephone's, and 1.2.10 is a version.
+        // Three numbers with spaces are a telephone number, and 1.2.10 is a version.
         _ if !date.contains(['/', '.', '-']) || date.contains('.') && date.len() < 8 => return None,
         _ if first.len() == 4 => (first, (short(second)?, short(third)?), None),
         _ => (third, (short(second)?, short(first)?), Some((short(first)?, short(second)?))),
     };
     let lacks_century = year.len() == 2;
-    let year = match number(year).filter(|_| lacks_century || year.len() == 4)? {
+    if !lacks_century && year.len() != 4 {
+        return None;
+    }
+    let year = match number(year)? {
         year if !lacks_century => year,
         year if year < FIRST_OLD_YEAR => 2000 + year,
         year => 1900 + year,
     };
     let iso = |(month, day)| exists(year, month, day).then(|| format!("{year:04}-{month:02}-{day:02}{time}"));
-    let (day_first, month_first) = (iso(day_first), iso(month_first.unwrap_or(day_first)));
+    let month_first = iso(month_first.unwrap_or(day_first));
+    let day_first = iso(day_first);
     (day_first.is_some() || month_first.is_some()).then_some(Readings { day_first, month_first, lacks_century })
 }
 

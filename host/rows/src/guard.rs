@@ -1,5 +1,6 @@
-//! The guard: a `'` before a text in CSV. It keeps a spreadsheet from computing the text, and marks a text in a column of
-//! numbers or dates as meant. A text that looks guarded already gets another guard, so exactly one can always be removed.
+//! The *guard*: a `'` before a text in CSV. It keeps a spreadsheet from evaluating the text as a formula. In a column
+//! of numbers or dates, it marks a value that really is a text. A text that looks guarded already gets a second guard,
+//! so a reader can always remove exactly one.
 
 use crate::{dates, value::Kind};
 
@@ -25,7 +26,7 @@ pub(crate) fn is_needed(kind: Kind, text: &str) -> bool {
     is_unusual(kind, text) || is_formula(text.trim_start_matches('\''))
 }
 
-/// The text behind a guard, if it has one.
+/// The text without its guard. `None` if it has no guard, as when a leading `'` belongs to the text.
 pub(crate) fn behind(kind: Kind, text: &str) -> Option<&str> {
     text.strip_prefix('\'').filter(|rest| !kind.takes_texts() || is_needed(kind, rest))
 }

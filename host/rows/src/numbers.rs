@@ -28,9 +28,10 @@ pub(crate) fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A number as programs write it: without groups, and with a point. `None` if the text is no number with this sign.
+/// Rewrites a number as programs write it: without groups, and with a point. For example, `1.234,5` with a decimal
+/// comma becomes `1234.5`. Returns `None` if the text is not a number with this decimal sign.
 pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
-    let (sign, other) = if decimal == Decimal::Point { ('.', ',') } else { (',', '.') };
+    let (decimal_sign, other_sign) = if decimal == Decimal::Point { ('.', ',') } else { (',', '.') };
     let (mut plain, rest) = match text.strip_prefix(['-', '−']) {
         Some(rest) => ("-".to_owned(), rest),
         None => (String::new(), text.strip_prefix('+').unwrap_or(text)),
@@ -39,12 +40,12 @@ pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
     if exponent.get(1..).is_some_and(|power| !is_digits(power.strip_prefix(['+', '-']).unwrap_or(power))) {
         return None;
     }
-    let (whole, fraction) = digits.split_once(sign).map_or((digits, None), |(whole, part)| (whole, Some(part)));
+    let (whole, fraction) = digits.split_once(decimal_sign).map_or((digits, None), |(whole, part)| (whole, Some(part)));
     match whole.chars().find(|letter| !letter.is_ascii_digit()) {
         None if whole.is_empty() => plain.push(fraction.map(|_| '0')?),
         None => plain.push_str(whole),
-        Some(between) if (between == other || BETWEEN_GROUPS.contains(&between)) && exponent.is_empty() => {
-            plain.push_str(&without_groups(whole, between)?);
+        Some(separator) if (separator == other_sign || BETWEEN_GROUPS.contains(&separator)) && exponent.is_empty() => {
+            plain.push_str(&without_groups(whole, separator)?);
         }
         Some(_) => return None,
     }
@@ -56,11 +57,11 @@ pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
 }
 
 /// Joins groups of three digits. In India, all but the last have two.
-fn without_groups(whole: &str, between: char) -> Option<String> {
-    let groups: Vec<&str> = whole.split(between).collect();
+fn without_groups(whole: &str, separator: char) -> Option<String> {
+    let groups: Vec<&str> = whole.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return None };
     let all_have = |digits| first.len() <= digits && middle.iter().all(|group| group.len() == digits);
-    let is_grouped = last.len() == 3 && !first.starts_with('0') && (all_have(3) || between == ',' && all_have(2));
+    let is_grouped = last.len() == 3 && !first.starts_with('0') && (all_have(3) || separator == ',' && all_have(2));
     (is_grouped && groups.iter().all(|group| is_digits(group))).then(|| groups.concat())
 }
 
@@ -82,7 +83,8 @@ pub(crate) fn as_stored(text: &str) -> Option<String> {
     text.parse::<i64>().map(|integer| integer.to_string()).or_else(|_| text.parse().map(real)).ok()
 }
 
-/// Whether a real has the digits of its text. Programs write at most 17 for a real.
+/// Whether a real keeps the digits of the text from which it was parsed. That is assumed for up to 17 significant
+/// digits, the most that programs write for a real, unless the real has become zero or infinite.
 pub(crate) fn has_digits_of(real: f64, text: &str) -> bool {
     let digits: String =
         text.chars().take_while(|letter| !matches!(letter, 'e' | 'E')).filter(char::is_ascii_digit).collect();

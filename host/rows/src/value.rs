@@ -71,8 +71,8 @@ pub enum Kind {
 
 impl Kind {
     /// The kind of a column with this declared type. The order is that of SQLite's affinities
-    /// (<https://www.sqlite.org/datatype3.html#determination_of_column_affinity>), but an unknown type such as `UUID` is not
-    /// taken for a number.
+    /// (<https://www.sqlite.org/datatype3.html#determination_of_column_affinity>), but an unknown type such as `UUID`
+    /// is not taken for a number.
     #[must_use]
     pub fn of(declared: &str) -> Self {
         const BY_PART: [(&[&str], Kind); 6] = [
@@ -112,7 +112,8 @@ pub struct Column {
 }
 
 impl Column {
-    /// Whether SQLite stores a text as a number if it looks like one. That includes types such as `STRING`, `UUID` and `JSON`.
+    /// Whether SQLite stores a text as a number if it looks like one. That includes types such as `STRING`, `UUID` and
+    /// `JSON`.
     pub(crate) fn converts_texts(&self) -> bool {
         self.kind != Kind::Text && !self.declared.is_empty() && !self.declared.contains("BLOB")
     }

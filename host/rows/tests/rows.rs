@@ -506,9 +506,9 @@ const PIECES: [&str; 40] = [
 ];
 
 /// SplitMix64.
-struct Seeded(u64);
+struct SeededRandom(u64);
 
-impl Seeded {
+impl SeededRandom {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -544,7 +544,7 @@ impl Seeded {
 #[test]
 fn whatever_is_written_is_read_back() {
     for seed in 0..3_000 {
-        let mut random = Seeded(seed);
+        let mut random = SeededRandom(seed);
         let kinds = [Kind::Integer, Kind::Real, Kind::Numeric, Kind::Date, Kind::Text, Kind::Any];
         let columns: Vec<Column> = (0..=random.next() % 3)
             .map(|at| Column {
@@ -553,7 +553,7 @@ fn whatever_is_written_is_read_back() {
                 ..Column::default()
             })
             .collect();
-        let rows_of = |random: &mut Seeded| columns.iter().map(|column| random.value(column.kind)).collect();
+        let rows_of = |random: &mut SeededRandom| columns.iter().map(|column| random.value(column.kind)).collect();
         let given: Vec<Vec<Value>> = (0..random.next() % 6).map(|_| rows_of(&mut random)).collect();
         let expected: Vec<Vec<_>> = given.iter().map(|row| row.iter().cloned().map(Some).collect()).collect();
         for (format, is_exact) in
@@ -573,7 +573,7 @@ fn whatever_is_written_is_read_back() {
 fn no_input_panics() {
     let columns = table("c0 INT, c1 DATE, a, e TEXT");
     for seed in 0..3_000 {
-        let mut random = Seeded(seed);
+        let mut random = SeededRandom(seed);
         let (start, format) =
             random.pick(&[("c0,c1,a\n", Format::Csv), ("", Format::Csv), ("{\"c1\":\"", Format::JsonLines)]);
         let mut file = format!("{start}{}", random.text(30)).into_bytes();

@@ -26,8 +26,11 @@ impl BadInput {
         Box::new(Self { problem: problem.into(), advice: advice.into(), ..Self::default() })
     }
 
+    /// Sets the position of the problem.
     pub(crate) fn at(mut self: Box<Self>, line: u64, place: Option<usize>, column: Option<&str>) -> Box<Self> {
-        (self.line, self.place, self.column) = (line, place, column.map(str::to_owned));
+        self.line = line;
+        self.place = place;
+        self.column = column.map(str::to_owned);
         self
     }
 }

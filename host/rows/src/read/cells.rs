@@ -1,4 +1,8 @@
-//! Converts the texts of one column to values. Owns what counts as ambiguous, and what the column's values have shown so far.
+//! Converts the texts of one column to values, and decides what counts as ambiguous.
+//!
+//! A value such as `1,234` or `01/02/2024` has two readings. An option decides between them, or else another value of
+//! the same column that has only one. To find such values, the first rows of a CSV file are *previewed* before any is
+//! read.
 
 use super::{
     bad::{BadInput, Checked, shown},
@@ -29,25 +33,35 @@ pub(super) struct Cell<'a> {
 pub(super) struct Cells {
     pub column: Column,
     options: Options,
-    /// The order that the user has given, and whether for this column by its name.
-    order: Option<(DateOrder, bool)>,
+    /// The order of dates that the user has given for this column.
+    order: Option<DateOption>,
     /// Whether 1.234 has a decimal point unless something says otherwise, as in a file with commas between its values.
     expects_point: bool,
-    /// Whether a number was read that way. No later one can show a decimal comma then.
+    /// Whether an ambiguous number was read with a decimal point, because of `expects_point`. A later number can then
+    /// no longer switch the column to a decimal comma.
     has_assumed_point: bool,
-    /// What the first value that could be read in only one way has shown.
+    /// The decimal sign of the first number that had only one reading.
     seen_decimal: Option<Decimal>,
+    /// The order of the first date that had only one reading.
     seen_order: Option<DateOrder>,
-    /// Whether all of its first values are dates; `None` before the first.
+    /// Whether all previewed values are dates; `None` until one was previewed.
     has_dates: Option<bool>,
-    /// Whether one of its first values was the word NULL, and has meant that.
+    /// Whether a previewed value was the word NULL, and has meant NULL.
     has_null_word: bool,
-    /// The same for the other columns of the file.
+    /// What the preview has shown of all columns of the file.
     others: Shown,
     pub notes: Notes,
 }
 
-/// What the first values of columns have shown.
+/// The `--dates` option that applies to a column.
+#[derive(Clone, Copy, Debug)]
+struct DateOption {
+    order: DateOrder,
+    /// Whether the option names this column. Otherwise it applies to all columns.
+    names_column: bool,
+}
+
+/// What the preview has shown of all columns together.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Shown {
     /// Number of the columns that have dates.
@@ -59,7 +73,10 @@ impl Cells {
     pub(super) fn new(columns: &[Column], index: usize, options: &Options, expects_point: bool) -> Self {
         let is_this = |name: &String| names::find(columns, name) == Some(index);
         let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));
-        let order = orders.map(|(name, order)| (*order, name.is_some())).max_by_key(|(_, is_named)| *is_named);
+        // An option that names the column wins over one for all columns.
+        let order = orders
+            .map(|(name, order)| DateOption { order: *order, names_column: name.is_some() })
+            .max_by_key(|option| option.names_column);
         let column = columns[index].clone();
         let options = options.clone();
         Self {
@@ -77,6 +94,11 @@ impl Cells {
         }
     }
 
+    /// The order of dates that the user has given for this column.
+    fn given_date_order(&self) -> Option<DateOrder> {
+        self.order.map(|option| option.order)
+    }
+
     /// Learns from one of the first values, before any is read.
     pub(super) fn preview(&mut self, cell: Cell<'_>) {
         let text = cell.text.trim();
@@ -90,17 +112,21 @@ impl Cells {
         }
     }
 
-    /// Tells each column what all have shown, when their first values have been seen.
-    pub(super) fn compare<'c>(all: impl Iterator<Item = &'c mut Self>) {
-        let mut all: Vec<_> = all.collect();
-        let dates = all.iter().filter(|one| one.has_dates == Some(true) || one.column.kind == Kind::Date).count();
-        let others = Shown { dates, has_null_word: all.iter().any(|one| one.has_null_word) };
-        for one in &mut all {
-            (one.others, one.notes) = (others, Notes::default());
+    /// Ends the preview: tells each column what the preview has shown of all columns, and discards the notes that it
+    /// caused.
+    pub(super) fn compare<'c>(readers: impl Iterator<Item = &'c mut Self>) {
+        let mut readers: Vec<_> = readers.collect();
+        let dates =
+            readers.iter().filter(|reader| reader.has_dates == Some(true) || reader.column.kind == Kind::Date).count();
+        let summary = Shown { dates, has_null_word: readers.iter().any(|reader| reader.has_null_word) };
+        for reader in &mut readers {
+            reader.others = summary;
+            reader.notes = Notes::default();
         }
     }
 
-    /// The value of a cell; `None` for the column's default.
+    /// The value of a cell; `None` for the column's default. Notes a real that loses digits. Refuses a text that SQLite
+    /// would store as a different number, such as `007` in a column of the type `UUID`, unless the import is exact.
     pub(super) fn read(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
         let value = self.convert(cell)?;
         if let Some(Value::Real(real)) = value
@@ -130,6 +156,8 @@ impl Cells {
         Ok(value)
     }
 
+    /// Interprets a cell's text. The first rule that applies decides: NULL, an empty value, a blob, an exact import, a
+    /// guarded text, and last the kind of the column.
     fn convert(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
         let kind = self.column.kind;
         let text = cell.text;
@@ -155,8 +183,10 @@ impl Cells {
                 _ => self.null().map(Some),
             };
         }
-        if let Some(blob) =
-            text.strip_prefix("x'").or_else(|| text.strip_prefix("X'")).filter(|_| !cell.is_text && !has_escapes)
+        // A blob as SQL writes it: x'0aff'.
+        if !cell.is_text
+            && !has_escapes
+            && let Some(blob) = text.strip_prefix("x'").or_else(|| text.strip_prefix("X'"))
             && let Some(blob) = blob.strip_suffix('\'').and_then(from_hex)
         {
             if kind == Kind::Text && !cell.is_typed {
@@ -164,9 +194,10 @@ impl Cells {
             }
             return Ok(Some(Value::Blob(blob)));
         }
-        // As PostgreSQL writes it.
-        if let Some(blob) =
-            text.strip_prefix("\\x").filter(|_| !cell.is_typed && self.column.is_binary()).and_then(from_hex)
+        // A blob as PostgreSQL writes it: \x0aff.
+        if !cell.is_typed
+            && self.column.is_binary()
+            && let Some(blob) = text.strip_prefix("\\x").and_then(from_hex)
         {
             return Ok(Some(Value::Blob(blob)));
         }
@@ -196,11 +227,21 @@ impl Cells {
         Ok(Value::Blob(text.strip_prefix("\\x").and_then(from_hex).unwrap_or_else(|| text.into())))
     }
 
+    /// Whether a cell means NULL. The texts of `--null` always do. Otherwise the cell must not be marked as a text, and
+    /// be `\N`, or the word NULL where that cannot be an ordinary text.
     fn is_null(&self, Cell { text, is_text, is_typed }: Cell<'_>) -> bool {
-        let is_mark = text == "\\N" && !self.options.is_exact;
-        let is_word = || text.eq_ignore_ascii_case("NULL") || text == "\\N";
-        (!is_text && (is_mark || (is_typed || !self.column.kind.takes_texts()) && is_word()))
-            || self.options.nulls.iter().any(|null| null == text)
+        if self.options.nulls.iter().any(|null| null == text) {
+            return true;
+        }
+        if is_text {
+            return false;
+        }
+        let cannot_be_text = is_typed || !self.column.kind.takes_texts();
+        if text == "\\N" {
+            cannot_be_text || !self.options.is_exact
+        } else {
+            cannot_be_text && text.eq_ignore_ascii_case("NULL")
+        }
     }
 
     /// Takes the word NULL for a text, unless the file uses it for NULL in other columns.
@@ -217,6 +258,7 @@ impl Cells {
         Ok(())
     }
 
+    /// NULL, or an error if the column refuses it.
     pub(super) fn null(&self) -> Checked<Value> {
         if self.column.refuses_null {
             return Err(BadInput::new("there is no value, and the column is NOT NULL", "fill in a value"));
@@ -224,16 +266,18 @@ impl Cells {
         Ok(Value::Null)
     }
 
-    /// A value of a column that takes any text.
+    /// The value of a cell in a column that takes any text. It stays a text, unless it is a local date in a column of
+    /// dates, or a number in a column without a type.
     fn text_or_other(&mut self, Cell { text, is_text, is_typed }: Cell<'_>) -> Checked<Value> {
         let may_be_date = match self.order {
-            Some((_, is_named)) => is_named || self.has_dates == Some(true),
+            Some(option) => option.names_column || self.has_dates == Some(true),
             None => self.has_dates == Some(true) && !(is_text && is_typed),
         };
         if may_be_date && let Some(date) = self.date(text.trim())? {
-            // An account's number or a version looks like that too, and the flag may be meant for another column.
-            let is_unnamed = matches!(self.order, Some((_, false))) && self.others.dates > 1;
-            if is_unnamed && dates::read(text.trim()).is_some_and(|readings| readings.lacks_century) {
+            // An account number or a version can look like a date with a year of two digits. If several columns have
+            // dates, an option that names no column may be meant for another one.
+            let may_mean_other_column = self.order.is_some_and(|option| !option.names_column) && self.others.dates > 1;
+            if may_mean_other_column && dates::read(text.trim()).is_some_and(|readings| readings.lacks_century) {
                 return Err(BadInput::new(
                     format!("{} is ambiguous: it may be {date}, or a text that stays as it is", shown(text)),
                     "decide for this column too, with --dates COLUMN=keep or --dates COLUMN=ORDER",
@@ -253,7 +297,7 @@ impl Cells {
         Ok(Value::Text(text.to_owned()))
     }
 
-    /// The number that a text in a column without a type is. 007, +49 and 12e3 are texts.
+    /// Reads a text in a column without a type as a number. `None` if it stays a text, as 007, +49 and 12e3 do.
     fn untyped_number(&mut self, text: &str, is_typed: bool) -> Checked<Option<Value>> {
         let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
         match digits {
@@ -276,16 +320,18 @@ impl Cells {
         }
     }
 
+    /// The value of a cell in a column of dates, which may hold ISO 8601 or numbers, such as Unix times.
     fn date_or_number(&mut self, Cell { text, is_typed, .. }: Cell<'_>) -> Checked<Value> {
         let trimmed = text.trim();
         if dates::is_iso(trimmed) {
             return Ok(Value::Text(trimmed.to_owned()));
         }
-        if let Some(date) = dates::readable(trimmed).filter(|_| !matches!(self.order, Some((DateOrder::Keep, _)))) {
+        let keeps_texts = self.given_date_order() == Some(DateOrder::Keep);
+        if !keeps_texts && let Some(date) = dates::readable(trimmed) {
             self.notes.add(Note::Offset, text);
             return Ok(Value::Text(date.into_owned()));
         }
-        let is_decided = is_typed || matches!(self.order, Some((DateOrder::Serial | DateOrder::Keep, _)));
+        let is_decided = is_typed || keeps_texts || self.given_date_order() == Some(DateOrder::Serial);
         if !is_decided && let Some(date) = dates::of_serial(trimmed) {
             let problem =
                 format!("{} is ambiguous: it may be a number, or a spreadsheet's form of {date}", shown(text));
@@ -293,7 +339,7 @@ impl Cells {
         }
         match self.date(trimmed)?.map(Value::Text).or_else(|| literal(trimmed)) {
             Some(value) => Ok(value),
-            None if matches!(self.order, Some((DateOrder::Keep, _))) => Ok(Value::Text(text.to_owned())),
+            None if keeps_texts => Ok(Value::Text(text.to_owned())),
             None => Err(BadInput::new(
                 format!("{} is not a date", shown(text)),
                 "write it like 2024-01-31; --dates keep stores texts as they are, and --null TEXT reads one as NULL",
@@ -301,19 +347,22 @@ impl Cells {
         }
     }
 
-    /// A local date in ISO 8601; `None` if the text is none, or stays as it is.
+    /// Converts a local date to ISO 8601. Returns `None` if the text is not a local date, or if dates are to be kept.
     fn date(&mut self, text: &str) -> Checked<Option<String>> {
         const ADVICE: &str = "decide with --dates day-first or --dates month-first, which store dates like 2024-01-31, or \
                               with --dates keep; --dates COLUMN=ORDER decides for one column";
-        let given = self.order.map(|(order, _)| order);
+        let given = self.given_date_order();
         if given == Some(DateOrder::Keep) || dates::readable(text).is_some() {
             return Ok(None);
         }
-        if let Some(date) = given.filter(|order| *order == DateOrder::Serial).and_then(|_| dates::of_serial(text)) {
+        if given == Some(DateOrder::Serial)
+            && let Some(date) = dates::of_serial(text)
+        {
             return Ok(Some(date));
         }
         let given = given.filter(|order| *order != DateOrder::Serial);
         let Some(Readings { day_first, month_first, lacks_century }) = dates::read(text) else { return Ok(None) };
+        // A date such as 31/01/2024 has only one reading, which shows the order of the whole column.
         if day_first.is_none() || month_first.is_none() {
             self.seen_order.get_or_insert(if day_first.is_some() {
                 DateOrder::DayFirst
@@ -341,6 +390,7 @@ impl Cells {
         Err(BadInput::new(format!("{} {problem}", shown(text)), ADVICE))
     }
 
+    /// The value of a text in a column of numbers. Words for true and false become 1 and 0.
     fn number(&mut self, text: &str) -> Checked<Value> {
         if let Ok(integer) = text.parse() {
             return Ok(Value::Integer(integer));
@@ -365,6 +415,7 @@ impl Cells {
     /// The value of a number as programs write it. `text` is its form in the file.
     pub(super) fn plain_number(&self, plain: &str, text: &str) -> Checked<Value> {
         let kind = if self.options.is_exact { Kind::Any } else { self.column.kind };
+        // In a column of integers, 12.00 is the integer 12.
         let is_zero = |fraction: &str| kind == Kind::Integer && fraction.bytes().all(|digit| digit == b'0');
         let whole = plain.split_once('.').filter(|(_, fraction)| is_zero(fraction)).map_or(plain, |(whole, _)| whole);
         if let Ok(integer) = whole.parse() {
@@ -384,11 +435,13 @@ impl Cells {
         Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
     }
 
-    /// A number as programs write it.
+    /// Rewrites a number as programs write it, with a point and without groups. If the text has two readings, as
+    /// `1,234` does, this chooses the decimal sign, or fails as ambiguous.
     fn plain(&mut self, text: &str) -> Checked<String> {
         const ADVICE: &str = "decide with --decimal point or --decimal comma";
         let point = numbers::plain(text, Decimal::Point);
         let comma = numbers::plain(text, Decimal::Comma);
+        // A number with only one reading shows the decimal sign of the whole column.
         if point.is_some() != comma.is_some() {
             self.seen_decimal.get_or_insert(if point.is_some() || self.has_assumed_point {
                 Decimal::Point
@@ -396,18 +449,24 @@ impl Cells {
                 Decimal::Comma
             });
         }
-        let is_usual = self.expects_point && self.column.kind != Kind::Integer && !text.contains(',');
-        let known = self.options.decimal.or(self.seen_decimal);
-        self.has_assumed_point |= known.is_none() && is_usual && point != comma;
-        // Of two readings, one with a fraction would be a bad row among integers.
-        let is_bad = |plain: &Option<String>| {
+        let is_bad_integer = |plain: &Option<String>| {
             let fraction = plain.as_ref().and_then(|plain| Some(plain.split_once('.')?.1));
             self.column.kind == Kind::Integer
                 && fraction.is_some_and(|fraction| fraction.bytes().any(|digit| digit != b'0'))
         };
-        let whole =
-            (self.expects_point && is_bad(&comma) && point.is_some() && !is_bad(&point)).then_some(Decimal::Point);
-        let decimal = known.or(is_usual.then_some(Decimal::Point)).or(whole);
+        let decimal = if let Some(known) = self.options.decimal.or(self.seen_decimal) {
+            Some(known)
+        } else if !self.expects_point {
+            None
+        } else if self.column.kind != Kind::Integer && !text.contains(',') {
+            self.has_assumed_point |= point != comma;
+            Some(Decimal::Point)
+        } else if is_bad_integer(&comma) && point.is_some() && !is_bad_integer(&point) {
+            // In a column of integers, 1,234 is 1234: the other reading has a fraction, and would be refused.
+            Some(Decimal::Point)
+        } else {
+            None
+        };
         let (problem, advice) = match (decimal, point, comma) {
             (None, Some(one), Some(other)) if one != other => {
                 (format!("is ambiguous: it may be {one} or {other}"), ADVICE)
@@ -431,6 +490,7 @@ impl Cells {
         Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
     }
 
+    /// Refuses a number such as 1.23E+15, whose digits a spreadsheet has dropped, unless the user allows it.
     fn check_rounded(&self, text: &str) -> Checked<()> {
         if self.options.allows_rounded || !numbers::is_rounded(text) {
             return Ok(());
@@ -444,8 +504,11 @@ impl Cells {
 
 /// A number as SQL writes it, or as `telegraft sql --csv` writes infinity.
 fn literal(text: &str) -> Option<Value> {
-    let is_real = || text.ends_with("inf") || text.contains(['.', 'e', 'E']);
-    text.parse().map(Value::Integer).ok().or_else(|| text.parse().ok().filter(|_| is_real()).map(Value::Real))
+    if let Ok(integer) = text.parse() {
+        return Some(Value::Integer(integer));
+    }
+    let is_real = text.ends_with("inf") || text.contains(['.', 'e', 'E']);
+    if is_real { text.parse().ok().map(Value::Real) } else { None }
 }
 
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {

@@ -26,7 +26,7 @@ use crate::{
 const HEAD_LINES_MAX: usize = 100;
 /// Number of records that show how numbers and dates are written, before the first is read.
 const PREVIEW_RECORDS_MAX: usize = 1_000;
-/// Bytes after which both end early.
+/// Maximum number of bytes that are read ahead, for the header and for the preview each.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
 
 pub(super) struct CsvReader<R> {
@@ -90,6 +90,7 @@ impl<R: Read> CsvReader<R> {
         Ok((reader, filled))
     }
 
+    /// Reads the first records ahead, and learns from them what quotes mean, and how numbers and dates are written.
     fn preview(&mut self) -> io::Result<()> {
         let mut records = VecDeque::new();
         let mut bytes = 0;
@@ -98,7 +99,8 @@ impl<R: Read> CsvReader<R> {
             bytes += record.bytes();
             records.push_back(record);
         }
-        // An export never has a number in quotes in a column of numbers.
+        // In a file that `export` wrote, quotes mark texts, and a column of numbers has no quoted number. So if every
+        // field is quoted and some are such numbers, another program has quoted everything.
         let has_number = |record: &Record| {
             let of_numbers = self.cells.iter().filter(|(_, cells)| !cells.column.kind.takes_texts());
             let is_number =
@@ -131,6 +133,8 @@ impl<R: Read> CsvReader<R> {
         Record::read(self.header.dialect, next)
     }
 
+    /// The next row; `None` at the end. Blank records are skipped. Those with all their fields are counted for a note,
+    /// unless they are at the end of the file.
     pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
         let mut empty_rows = 0;
         while let Some(mut record) = self.next_record()? {
@@ -143,13 +147,13 @@ impl<R: Read> CsvReader<R> {
                     .fields()
                     .any(|field| field.is_quoted && cell(&record, 0, field, &self.header, self.quotes_all).is_text)
             };
-            let is_whole = record.fields().len() == self.header.fields.len();
-            // A database writes no line that is not a row.
-            if !record.is_blank() || has_text() || (is_whole && self.header.dialect.quoting.has_escapes) {
+            let has_all_fields = record.fields().len() == self.header.fields.len();
+            // A file with escapes comes from a database, which writes no line that is not a row.
+            if !record.is_blank() || has_text() || (has_all_fields && self.header.dialect.quoting.has_escapes) {
                 self.empty_rows += empty_rows;
                 return Ok(Some(self.row(&record)?));
             }
-            empty_rows += u64::from(is_whole);
+            empty_rows += u64::from(has_all_fields);
         }
         Ok(None)
     }
@@ -177,8 +181,9 @@ impl<R: Read> CsvReader<R> {
         Ok(Row { line: record.lines.0, values, cleared })
     }
 
-    /// Databases write values between tabs without quotes, and some with escapes. Refuses or notes a record that would mean something
-    /// else then, unless the user has decided.
+    /// Checks a record of a file that may be a database's dump, unless the user has given `--quoting`. A dump has tabs
+    /// or `\N`, and its quotes and backslashes may mean something else than in RFC 4180. Refuses the record if it is
+    /// ambiguous, and adds a note if another reading is merely possible.
     fn check_quoting(&mut self, record: &Record) -> Checked<()> {
         let has_tabs = self.header.dialect.delimiter == '\t';
         if self.options.quoting.is_some() || !(has_tabs || self.has_null_mark) || self.header.is_quoted {
@@ -244,6 +249,7 @@ impl<R: Read> CsvReader<R> {
             let bad = BadInput::new("the row ends before this column", advice);
             return Err(bad.at(record.lines.1, Some(count + 1), self.name_at(count)));
         }
+        // Concatenated files repeat their header.
         let is_header = || record.fields().zip(names).all(|(field, (name, _))| field.text.trim() == name);
         if self.cells.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
             let advice = if self.options.lacks_header { "leave out --no-header" } else { "remove the line" };
@@ -275,7 +281,9 @@ impl<R: Read> CsvReader<R> {
     }
 }
 
-/// What a field's quotes say: nothing if all fields have them, or if it would be split without them.
+/// Makes a cell of a field, by deciding whether its quotes mark it as a text. They do not if all fields of the file
+/// have quotes. In a file that does not quote all its texts, they also do not if the field needs them for its
+/// delimiters.
 fn cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
     // Such a file has one mark for NULL, so whatever else could be taken for that is a text.
     if header.dialect.quoting.has_escapes && !field.is_quoted {

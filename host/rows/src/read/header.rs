@@ -27,7 +27,7 @@ pub(super) struct Header {
     pub is_quoted: bool,
     /// The line after which the rows begin.
     pub last_line: u64,
-    /// Number of records above the header that are not empty.
+    /// Number of records above the header that are not empty, such as a sheet's title.
     pub titles: usize,
 }
 
@@ -41,6 +41,7 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Che
     if options.lacks_header {
         return Ok(Header { last_line: declared.is_some().into(), ..by_position(lines, columns, delimiters, quoting) });
     }
+    // Each record is tried as the header, in each dialect. The first one that names the most columns wins.
     let mut best: Option<(usize, Header, Record)> = None;
     for (delimiter, skips_spaces) in delimiters.iter().flat_map(|delimiter| [(*delimiter, false), (*delimiter, true)]) {
         let dialect = Dialect { delimiter, skips_spaces, line_end: "\n", quoting };
@@ -54,7 +55,11 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Che
         }
     }
     let Some((_, header, mut record)) = best else { return Err(missing(lines, columns)) };
-    record.bad.take().map_or_else(|| check(&header, record.lines.0, columns), Err).map(|()| header)
+    if let Some(bad) = record.bad.take() {
+        return Err(bad);
+    }
+    check(&header, record.lines.0, columns)?;
+    Ok(header)
 }
 
 impl Header {
@@ -67,7 +72,7 @@ impl Header {
 fn declared_delimiter(line: &Line) -> Option<char> {
     let text = line.text.trim_start_matches('\u{feff}').trim_matches('"');
     let (word, rest) = text.split_at_checked(4)?;
-    rest.parse().ok().filter(|_| word.eq_ignore_ascii_case("sep="))
+    if word.eq_ignore_ascii_case("sep=") { rest.parse().ok() } else { None }
 }
 
 /// The records that are not empty.
@@ -76,10 +81,10 @@ fn records(lines: &[Line], dialect: Dialect) -> impl Iterator<Item = Record> {
     std::iter::from_fn(move || Record::read(dialect, || Ok(lines.next())).ok()?).filter(|record| !record.is_blank())
 }
 
-/// Takes a record for the header.
+/// Completes `header` on the assumption that `record` is the file's header.
 fn read(record: &Record, mut header: Header, columns: &[Column], options: &Options) -> Header {
     for Field { text, .. } in record.fields() {
-        let name = guard::behind(Kind::Text, text).filter(|_| !options.is_exact).unwrap_or(text);
+        let name = if options.is_exact { text } else { guard::behind(Kind::Text, text).unwrap_or(text) };
         header.fields.push((name.trim().to_owned(), names::meaning(columns, options, name)));
     }
     let is_spaced = |field: Field<'_>| !field.is_quoted && field.text.starts_with(' ');
@@ -90,13 +95,13 @@ fn read(record: &Record, mut header: Header, columns: &[Column], options: &Optio
     Header { is_quoted: record.fields().all(|field| field.is_quoted), last_line: record.lines.1, ..header }
 }
 
-/// The header of a file that has none, and the table's columns in their order.
+/// Makes up a header for a file without one, whose records have the table's columns in their order.
 fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting: Quoting) -> Header {
     let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
     let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), Meaning::Column(index))).collect();
     let line_end = lines.first().map_or("\n", |line| line.end);
     let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end, quoting };
-    // A comma may also be part of a number, so it comes last.
+    // The delimiters are tried in reverse, so that the comma, which may also be part of a number, comes last.
     let fits = |dialect: &Dialect| {
         fields.len() > 1 && records(lines, *dialect).next().is_some_and(|first| first.fields().len() >= fields.len())
     };
@@ -111,6 +116,7 @@ fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting:
     Header { fields, ..Header::new(dialect, 0) }
 }
 
+/// The error for a file in which no header was found.
 fn missing(lines: &[Line], columns: &[Column]) -> Box<BadInput> {
     let Some(first) = lines.iter().find(|line| !line.text.trim_start_matches('\u{feff}').trim().is_empty()) else {
         return BadInput::new("the file is empty", "give a file with a header and rows").at(1, None, None);

@@ -52,12 +52,13 @@ impl<'a> Parser<'a> {
         self.rest = self.rest.trim_start_matches([' ', '\t']);
     }
 
-    /// Takes a token, if it comes next.
+    /// Skips spaces, and consumes a token if it comes next. Returns whether it did.
     fn take(&mut self, token: &str) -> bool {
         self.skip_spaces();
         self.take_here(token)
     }
 
+    /// Like [`Self::take`], without skipping spaces.
     fn take_here(&mut self, token: &str) -> bool {
         self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
     }
@@ -67,20 +68,27 @@ impl<'a> Parser<'a> {
         &before[..before.len() - self.rest.len()]
     }
 
-    fn members(&mut self, depth: usize, found: &mut dyn FnMut(Member<'a>)) -> Parsed<()> {
-        self.take("{").then_some(()).ok_or("{")?;
-        self.items(("}", ", or }"), |parser| {
-            parser.take("\"").then_some(()).ok_or("a key in double quotes")?;
+    /// Consumes a token, or fails with what was `expected`.
+    fn expect(&mut self, token: &str, expected: &'static str) -> Parsed<()> {
+        if self.take(token) { Ok(()) } else { Err(expected) }
+    }
+
+    /// Consumes an object, and calls `on_member` with each of its members.
+    fn members(&mut self, depth: usize, on_member: &mut dyn FnMut(Member<'a>)) -> Parsed<()> {
+        self.expect("{", "{")?;
+        self.items("}", ", or }", |parser| {
+            parser.expect("\"", "a key in double quotes")?;
             let key = parser.string()?;
-            parser.take(":").then_some(()).ok_or(":")?;
-            parser.value(depth).map(|value| found((key, value)))
+            parser.expect(":", ":")?;
+            parser.value(depth).map(|value| on_member((key, value)))
         })
     }
 
-    /// Takes items with commas between them, and the token that ends them.
+    /// Consumes items with commas between them, and the token `end`. Fails with `expected` if neither follows an item.
     fn items(
         &mut self,
-        (end, expected): (&str, &'static str),
+        end: &str,
+        expected: &'static str,
         mut item: impl FnMut(&mut Self) -> Parsed<()>,
     ) -> Parsed<()> {
         if self.take(end) {
@@ -89,7 +97,7 @@ impl<'a> Parser<'a> {
         loop {
             item(self)?;
             if !self.take(",") {
-                return self.take(end).then_some(()).ok_or(expected);
+                return self.expect(end, expected);
             }
         }
     }
@@ -102,7 +110,7 @@ impl<'a> Parser<'a> {
             Some(b'{') => self.members(depth + 1, &mut drop)?,
             Some(b'-' | b'0'..=b'9') => return self.number().map(|()| Json::Number(self.since(before))),
             _ if self.take_here("\"") => return self.string().map(Json::String),
-            _ if self.take_here("[") => self.items(("]", ", or ]"), |parser| parser.value(depth + 1).map(drop))?,
+            _ if self.take_here("[") => self.items("]", ", or ]", |parser| parser.value(depth + 1).map(drop))?,
             _ if self.take_here("null") => return Ok(Json::Null),
             _ if self.take_here("true") => return Ok(Json::Bool(true)),
             _ if self.take_here("false") => return Ok(Json::Bool(false)),
@@ -143,7 +151,10 @@ impl<'a> Parser<'a> {
             if self.take_here("\"") {
                 return Ok(text);
             }
-            self.take_here("\\").then_some(()).ok_or("a closing quote")?;
+            if !self.take_here("\\") {
+                return Err("a closing quote");
+            }
+            // An escape with four valid digits can only fail by being half of a surrogate pair.
             let is_half =
                 self.rest.get(..5).and_then(|escape| u16::from_str_radix(escape.strip_prefix('u')?, 16).ok()).is_some();
             text.to_mut().push(self.escaped().ok_or(if is_half { OTHER_HALF } else { "a valid escape" })?);

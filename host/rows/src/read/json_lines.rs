@@ -26,7 +26,7 @@ pub(super) struct JsonReader<R> {
     options: Options,
     /// The reader of each column.
     cells: Vec<Cells>,
-    /// The meanings of some keys that were seen.
+    /// A cache of the meanings of keys. It is bounded, because a file may spell a column's name in any number of ways.
     keys: HashMap<String, Meaning>,
     /// The keys whose values were left out.
     left_out: BTreeSet<String>,
@@ -85,7 +85,9 @@ impl<R: Read> JsonReader<R> {
             let is_given = given.is_some();
             let value =
                 value(cells, given, &self.options).map_err(|bad| bad.at(line, None, Some(&cells.column.name)))?;
-            cleared.extend((is_given && value.is_none()).then_some(values.len()));
+            if is_given && value.is_none() {
+                cleared.push(values.len());
+            }
             values.push(value);
         }
         Ok(Row { line, values, cleared })
@@ -158,7 +160,8 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
     }))
 }
 
-/// The value of an object that stands for what JSON does not have.
+/// Reads an object that stands for a value that JSON lacks, such as `{"blob":"0aff"}` or `{"real":"inf"}`. Returns
+/// `None` for any other object.
 fn marked(text: &str, kind: Kind, is_exact: bool) -> Option<Value> {
     let members = json::object(text).ok()?;
     let [(key, Json::String(text))] = &members[..] else { return None };

@@ -4,7 +4,8 @@ use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 
 use super::bad::BadInput;
 
-/// Maximum size of a line or a record, in bytes. No row that a machine can store is longer, even with its blobs in hexadecimal.
+/// Maximum size of a line or a record, in bytes. No row that a machine can store is longer, even with its blobs in
+/// hexadecimal.
 pub(super) const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Bytes that are read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -17,7 +18,8 @@ const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}
 const MAC_ROMAN: &str = "ÄÅÇÉÑÖÜáàâäãåçéèêëíìîïñóòôöõúùûü†°¢£§•¶ß®©™´¨≠ÆØ∞±≤≥¥µ∂∑∏π∫ªºΩæø\
     ¿¡¬√ƒ≈∆«»…\u{a0}ÀÃÕŒœ–—“”‘’÷◊ÿŸ⁄€‹›ﬁﬂ‡·‚„‰ÂÊÁËÈÍÎÏÌÓÔ\u{f8ff}ÒÚÛÙıˆ˜¯˘˙˚¸˝˛ˇ";
 
-/// The encoding of a text without a byte order mark. UTF-16 and UTF-32 are recognized, but the older ones cannot be told apart.
+/// The encoding of a text without a byte order mark. UTF-16 and UTF-32 are recognized, but the older ones cannot be
+/// told apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
     /// UTF-8.
@@ -140,12 +142,16 @@ impl<R: Read> Lines<R> {
                 _ => self.fill()?,
             }
         };
+        // If only line feeds end lines, a carriage return before one is data, unless the first line has ended with CRLF
+        // too.
         if self.keeps_returns
             && end == "\n"
             && (self.has_crlf || self.number == 0)
             && self.decoded[self.start..self.start + length].ends_with(b"\r")
         {
-            (end, length, self.has_crlf) = ("\r\n", length - 1, true);
+            end = "\r\n";
+            length -= 1;
+            self.has_crlf = true;
         }
         let bytes = &self.decoded[self.start..self.start + length];
         let (text, is_valid) = match str::from_utf8(bytes) {
@@ -192,8 +198,9 @@ impl<R: Read> Lines<R> {
 /// Decodes UTF-16 or UTF-32. Returns the number of bytes that it has used: the last character may be incomplete.
 fn decode_wide(raw: &[u8], bytes: usize, is_big_endian: bool, to: &mut Vec<u8>) -> usize {
     let unit_at = |at: usize| {
-        let (unit, join) = (raw.get(at..at + bytes)?.iter(), |unit, byte: &u8| (unit << 8) | u32::from(*byte));
-        Some(if is_big_endian { unit.fold(0, join) } else { unit.rfold(0, join) })
+        let unit_bytes = raw.get(at..at + bytes)?.iter();
+        let join = |unit, byte: &u8| (unit << 8) | u32::from(*byte);
+        Some(if is_big_endian { unit_bytes.fold(0, join) } else { unit_bytes.rfold(0, join) })
     };
     let mut used = 0;
     while let Some(mut unit) = unit_at(used) {

@@ -2,7 +2,7 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | `bad`, `notes`, `options`, `row` | what is wrong, what was changed, what the user says, and what is read |
+//! | `errors`, `notes`, `options`, `row` | what is wrong, what was changed, what the user says, and what is read |
 //! | `lines` | encodings and line ends |
 //! | `names`, `cells` | the column of a name, and the value of a text |
 //! | `records`, `header`, `csv` | CSV: its syntax, its header, its rows |

@@ -22,11 +22,15 @@ fn folded(name: &str) -> String {
     name.chars().filter(is_kept).flat_map(char::to_lowercase).collect()
 }
 
-/// The index of the column with this name, or of the only one with a name like it.
+/// The index of the column that a name means. Tries an exact match, then one that ignores case, and then one that also
+/// ignores spaces, `_` and `-`. A rule counts only if exactly one column matches by it.
 pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
     let only = |is_meant: &dyn Fn(&str) -> bool| {
-        let mut found = columns.iter().enumerate().filter(|(_, column)| is_meant(&column.name));
-        found.next().filter(|_| found.next().is_none()).map(|(index, _)| index)
+        let mut matching = columns.iter().enumerate().filter(|(_, column)| is_meant(&column.name));
+        match (matching.next(), matching.next()) {
+            (Some((index, _)), None) => Some(index),
+            _ => None,
+        }
     };
     only(&|own| own == name).or_else(|| only(&|own| own.eq_ignore_ascii_case(name.trim()))).or_else(|| {
         let name = folded(name);
@@ -34,6 +38,7 @@ pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
     })
 }
 
+/// What a name in a file means, after the user's renames.
 pub(super) fn meaning(columns: &[Column], options: &Options, name: &str) -> Meaning {
     let name = match options.renames.iter().find(|(from, _)| folded(from) == folded(name)) {
         Some((_, to)) if to.is_empty() => return Meaning::LeftOut,

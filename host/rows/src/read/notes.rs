@@ -1,4 +1,5 @@
-//! What a reader has taken for something else than the file has written, or may have. It is said once for each column.
+//! Notes for the user about values that a reader has converted, or may have misread. Each kind of note is reported once
+//! for each column.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,8 @@ pub struct Options {
     pub encoding: Encoding,
     /// The character between the values of CSV. Otherwise the header shows it.
     pub delimiter: Option<char>,
-    /// How its values have delimiters and line ends in them. Otherwise in quotes, unless the file may mean something else.
+    /// How its values have delimiters and line ends in them. Otherwise in quotes, unless the file may mean something
+    /// else.
     pub quoting: Option<Quoting>,
     /// Whether CSV has no header, and the table's columns in their order.
     pub lacks_header: bool,

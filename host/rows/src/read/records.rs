@@ -53,7 +53,7 @@ pub(super) struct Record {
     spans: Vec<Span>,
     /// The indexes of the fields that are the mark for NULL of a file with escapes.
     marks: Vec<usize>,
-    /// If tabs are its delimiters: their number in its first line, and whether each line has as many.
+    /// Only if tabs are the delimiters: the number of tabs in the first line, and whether every line has as many.
     has_even_lines: Option<(usize, bool)>,
     /// The field whose closing quote has not come yet.
     open: Option<Span>,
@@ -69,10 +69,10 @@ impl Record {
         let mut record = Self { lines: (line.number, line.number), ..Self::default() };
         record.text.reserve(line.text.len());
         record.add(dialect, &line, line.text.trim_start_matches('\u{feff}'));
-        while let Some(begun) = record.open.as_ref().map(|open| open.line) {
+        while let Some(opening_line) = record.open.as_ref().map(|open| open.line) {
             let line = if record.text.len() <= RECORD_BYTES_MAX { next()? } else { None };
             let Some(line) = line else {
-                record.fail(begun, BadInput::new("a quote opens here, and none closes it", QUOTES_ADVICE));
+                record.fail(opening_line, BadInput::new("a quote opens here, and none closes it", QUOTES_ADVICE));
                 break;
             };
             record.text.push_str(if record.end == dialect.line_end { "\n" } else { record.end });
@@ -81,9 +81,11 @@ impl Record {
         Ok(Some(record))
     }
 
-    /// Adds `rest`, the text of a line.
+    /// Splits `rest`, the text of `line`, into fields. If the line ends within a field, that field stays open, and the
+    /// next call continues it.
     fn add(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
-        (self.lines.1, self.end) = (line.number, line.end);
+        self.lines.1 = line.number;
+        self.end = line.end;
         let tabs = || line.text.matches('\t').count();
         self.has_even_lines = (dialect.delimiter == '\t').then(|| match self.has_even_lines {
             Some((first, is_even)) => (first, is_even && tabs() == first),
@@ -93,22 +95,26 @@ impl Record {
             let start = self.text.len();
             let span = self.open.take().unwrap_or_else(|| {
                 rest = if dialect.skips_spaces { rest.trim_start_matches(' ') } else { rest };
-                let inside = rest.strip_prefix('"').filter(|_| dialect.quoting.has_quotes);
+                let inside = if dialect.quoting.has_quotes { rest.strip_prefix('"') } else { None };
                 rest = inside.unwrap_or(rest);
                 Span { range: start..start, is_quoted: inside.is_some(), line: line.number }
             });
-            let after = match (dialect.quoting.has_escapes, span.is_quoted) {
-                (true, _) => self.add_escaped(rest, &span, dialect.delimiter),
-                (false, true) => self.add_quoted(rest),
-                (false, false) => Some(rest),
+            // What remains of the line after the field's quoted or escaped text. `None` if the field continues in the
+            // next line.
+            let after = if dialect.quoting.has_escapes {
+                self.add_escaped(rest, &span, dialect.delimiter)
+            } else if span.is_quoted {
+                self.add_quoted(rest)
+            } else {
+                Some(rest)
             };
-            let (own, others) = match after.and_then(|after| after.split_once(dialect.delimiter)) {
-                Some((own, others)) => (own, Some(others)),
+            let (before_delimiter, later_fields) = match after.and_then(|after| after.split_once(dialect.delimiter)) {
+                Some((before_delimiter, later_fields)) => (before_delimiter, Some(later_fields)),
                 None => (after.unwrap_or_default(), None),
             };
             if !span.is_quoted {
-                self.text.push_str(own);
-            } else if !own.trim().is_empty() {
+                self.text.push_str(before_delimiter);
+            } else if !before_delimiter.trim().is_empty() {
                 self.fail(span.line, BadInput::new("the value goes on after its closing quote", QUOTES_ADVICE));
             }
             if !line.is_valid && self.text[start..].contains(char::REPLACEMENT_CHARACTER) {
@@ -119,8 +125,8 @@ impl Record {
                 return;
             }
             self.spans.push(Span { range: span.range.start..self.text.len(), ..span });
-            let Some(others) = others else { return };
-            rest = others;
+            let Some(later_fields) = later_fields else { return };
+            rest = later_fields;
         }
         let problem = format!("the row has more than {FIELDS_MAX} values");
         self.fail(line.number, BadInput::new(problem, "give a file that has one row in each line"));
@@ -138,8 +144,9 @@ impl Record {
         None
     }
 
-    /// Like [`Self::add_quoted`], for a field with escapes. One without quotes ends before its delimiter, and goes on in the next line
-    /// after a backslash. Only the mark for NULL keeps its backslash.
+    /// Like [`Self::add_quoted`], for a field with backslash escapes. A field without quotes ends before its delimiter,
+    /// and continues in the next line if this one ends with a backslash. Only `\N`, the mark for NULL, keeps its
+    /// backslash.
     fn add_escaped<'a>(&mut self, mut rest: &'a str, span: &Span, delimiter: char) -> Option<&'a str> {
         let is_last = |after: &&str| after.is_empty() || after.starts_with(delimiter);
         if let Some(after) = rest
@@ -167,7 +174,7 @@ impl Record {
         }
     }
 
-    /// Notes a problem of the field that is being read, if it is the record's first.
+    /// Records a problem with the field that is being read, unless the record has an earlier problem.
     fn fail(&mut self, line: u64, bad: Box<BadInput>) {
         self.bad.get_or_insert(bad.at(line, Some(self.spans.len() + 1), None));
     }
@@ -189,7 +196,8 @@ impl Record {
         self.marks.contains(&index)
     }
 
-    /// Whether quotes join lines that would each be a record with so many fields between tabs.
+    /// Whether quotes join several lines, each of which has the tabs of a whole record with this many fields. The
+    /// quotes may then be ordinary characters.
     pub(super) fn joins_records(&self, fields: usize) -> bool {
         self.lines.0 < self.lines.1 && fields > 1 && self.has_even_lines == Some((fields - 1, true))
     }

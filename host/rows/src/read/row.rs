@@ -9,7 +9,8 @@ pub struct Row {
     pub line: u64,
     /// A value for each of the [filled](Filled) columns. `None` if the row leaves it to the table.
     pub values: Vec<Option<Value>>,
-    /// The places among these at which the file has an empty value, and does not just lack one. In rising order.
+    /// The indexes in `values` that are `None` because the file has an empty value there, not because it lacks the key.
+    /// They are ascending.
     pub cleared: Vec<usize>,
 }
 
