@@ -1,8 +1,9 @@
-//! The content of a request apart from what its sender changes with each attempt: a count of the attempts, and the time of sending.
+//! Digests the content of a request without the fields that its sender changes with each attempt: a count of the
+//! attempts, and the time of sending. Two attempts of one request then have the same digest.
 //!
-//! Such fields are recognized by their names. The lists are narrow on purpose, because a retry that is not recognized only gets
-//! an error, whereas a different request that is taken for a retry is lost. Receipts keep the digest for weeks, so another list
-//! needs another field in them.
+//! Such fields are recognized by their names. The lists of names are narrow on purpose: a retry that is not recognized
+//! only gets an error, whereas a different request that is mistaken for a retry is lost. Machines keep these digests in
+//! receipts for weeks, so the lists must not change. Different lists would need a new field in the receipts.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ const COUNTER_WORDS: [&str; 7] = ["attempt", "attempts", "retry", "retries", "tr
 const COUNTER_QUALIFIERS: [&str; 8] = ["count", "current", "delivery", "is", "num", "number", "webhook", "x"];
 /// The names of the time at which an attempt was sent.
 const SENDING_TIMES: [&[&str]; 3] = [&["sent", "at"], &["timestamp"], &["webhook", "timestamp"]];
-/// No longer name is split into words.
+/// Maximum length of a name that is split into words, in bytes. A longer name is never a field of an attempt.
 const NAME_BYTES_MAX: usize = 32;
 const DIGEST_BYTES: usize = 16;
 
@@ -23,7 +24,8 @@ const DIGEST_BYTES: usize = 16;
 pub(crate) struct StableContent {
     /// A digest of the query and the body, without the fields of an attempt.
     pub digest: Vec<u8>,
-    /// Whether one of those fields counts the attempts, and is not zero or false. Without such a field, a time may well be content.
+    /// Whether one of the omitted fields counts the attempts, and is not zero or false. Without such a field, the
+    /// omitted time of sending may well be real content.
     pub counts_attempts: bool,
 }
 
@@ -96,8 +98,10 @@ impl ContentHasher {
         self.context.update(bytes);
     }
 
-    /// Whether the field with this name belongs to one attempt. Notes a counter, unless it `is_zero`: two requests that both say
-    /// that they are no retry are different ones if their times differ.
+    /// Whether the field with this name belongs to a single attempt, and so is left out of the digest.
+    ///
+    /// Also sets `counts_attempts` for a counter, unless it `is_zero`. If two requests both say that they are not a
+    /// retry, and their times differ, they are different requests.
     fn skips(&mut self, name: &str, is_zero: bool) -> bool {
         let words = words_of(name);
         if has_counter_words(&words) {
@@ -116,7 +120,8 @@ struct JsonValue<'a> {
 }
 
 impl JsonValue<'_> {
-    /// Only a scalar can be the field of an attempt. An object under such a name is content.
+    /// Hashes a scalar with its key, unless it is the field of an attempt. An object under such a name is always
+    /// content.
     fn add_scalar(mut self, kind: u8, bytes: &[u8]) {
         // The bytes of the number zero, of `false` and of `null` are all zero.
         let is_zero = match kind {

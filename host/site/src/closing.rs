@@ -1,19 +1,20 @@
-//! Keeps closed what a project has closed, when a restore brings back its earlier routes and domains.
+//! Keeps a restore from reopening what a project has closed since the backup. A restore brings back the project's
+//! earlier routes and domains, but a route that was removed or restricted meanwhile must stay so.
 //!
-//! Every replica of the directory computes this, so another result needs a feature level.
+//! Every replica of the directory computes this, so any change of the result needs a new cluster feature.
 
 use telegraft_proto::v1::{self, Project};
 
 use crate::route::{Route, checked, owner};
 
-/// Takes from what a project has served `then` whatever it no longer allows `now`. Returns the domains and routes that this changes.
+/// Removes from the project `then`, which is being restored, whatever the project no longer allows `now`. Returns the
+/// names of the domains, routes and features that this has changed.
 pub fn narrow(then: &mut Project, now: &Project) -> Vec<String> {
-    let (Some(earlier), newest) = (&mut then.current, now.current.clone().unwrap_or_default()) else {
-        return Vec::new();
-    };
+    let Some(earlier) = &mut then.current else { return Vec::new() };
+    let newest = now.current.clone().unwrap_or_default();
     let mut closed: Vec<String> = earlier.domains.extract_if(.., |domain| !newest.domains.contains(domain)).collect();
     if earlier.domains.is_empty() && !closed.is_empty() {
-        // The project has moved.
+        // All earlier domains are gone, so the project has moved, and is served under its present ones.
         earlier.domains = newest.domains;
     }
     if earlier.sign_in.is_some() && earlier.sign_in != newest.sign_in {
@@ -21,35 +22,53 @@ pub fn narrow(then: &mut Project, now: &Project) -> Vec<String> {
         closed.push("sign-in".to_owned());
     }
     if let Some(old) = earlier.files.take() {
-        // The objects are where the project has them now. The methods are those of the earlier modules.
+        // The storage is the present one, because the objects are there now. The methods that allow uploads are the
+        // earlier ones, because the earlier modules are restored.
         earlier.files = newest.files.map(|new| v1::FileStorage { allow: old.allow.clone(), ..new });
-        closed.extend((earlier.files != Some(old)).then(|| "files".to_owned()));
+        if earlier.files != Some(old) {
+            closed.push("files".to_owned());
+        }
     }
-    let all = |routes: &[v1::Route]| checked(routes, &["*".to_owned()]).unwrap_or_default();
-    let old = all(&earlier.routes);
-    let new = all(&newest.routes);
+    let parse = |routes: &[v1::Route]| checked(routes, &["*".to_owned()]).unwrap_or_default();
+    let old = parse(&earlier.routes);
+    let new = parse(&newest.routes);
     let mut guards = Vec::new();
     earlier.routes.retain_mut(|route| {
-        let left = old.iter().find(|one| one.of == *route).and_then(|own| {
-            let same = new.iter().find(|one| one.is_like(own))?;
-            // A route that was added since may guard a part of this one's paths.
-            let added = new.iter().filter(|one| one.hides(own) && !old.iter().any(|known| known.is_like(one)));
-            for guard in added.filter(|one| stricter(own, one) != own.of) {
-                owner(&guard.of.machine, &then.machines)?;
-                if !guards.contains(&guard.of) {
-                    guards.push(guard.of.clone());
-                }
-            }
-            Some(stricter(own, same))
-        });
-        if left.as_ref() != Some(&*route) {
+        let restricted = restricted_route(route, &old, &new, &then.machines, &mut guards);
+        if restricted.as_ref() != Some(&*route) {
             closed.push(name(route));
         }
-        left.map(|left| *route = left).is_some()
+        let Some(restricted) = restricted else { return false };
+        *route = restricted;
+        true
     });
     closed.extend(guards.iter().map(name));
     earlier.routes.extend(guards);
     closed
+}
+
+/// What remains of `route`, one of the `old` routes, under the restrictions of the `new` ones. `None` if it is removed.
+///
+/// A route that was added since the backup may take a part of this route's paths and restrict it, as `/{page}` loses
+/// `/admin` to a route that is not public. Such a route is added to `guards`, to be restored too. If its machine is not
+/// among the restored project's `machines`, that is impossible, and `route` is removed instead.
+fn restricted_route(
+    route: &v1::Route,
+    old: &[Route],
+    new: &[Route],
+    machines: &[String],
+    guards: &mut Vec<v1::Route>,
+) -> Option<v1::Route> {
+    let earlier = old.iter().find(|one| one.of == *route)?;
+    let present = new.iter().find(|one| one.is_like(earlier))?;
+    let added = new.iter().filter(|one| one.hides(earlier) && !old.iter().any(|known| known.is_like(one)));
+    for guard in added.filter(|one| stricter(earlier, one) != earlier.of) {
+        owner(&guard.of.machine, machines)?;
+        if !guards.contains(&guard.of) {
+            guards.push(guard.of.clone());
+        }
+    }
+    Some(stricter(earlier, present))
 }
 
 fn name(route: &v1::Route) -> String {
@@ -63,11 +82,14 @@ fn stricter(then: &Route, now: &Route) -> v1::Route {
     route.creates &= now.of.creates;
     if !route.public {
         route.signature = None;
-    } else if let Some(signature) = now.signature.as_ref().filter(|_| now.of.signature != then.of.signature) {
+    } else if let Some(signature) = &now.signature
+        && now.of.signature != then.of.signature
+    {
         route.signature.clone_from(&now.of.signature);
         route.headers.retain(|header| header != signature.header());
-        // The sender that signs also says where the id is.
-        (route.id_header, route.id_field) = (now.of.id_header.clone(), now.of.id_field.clone());
+        // The signature's scheme belongs to a sender, which also determines where a request's id is.
+        route.id_header.clone_from(&now.of.id_header);
+        route.id_field.clone_from(&now.of.id_field);
         route.retry_match.clone_from(&now.of.retry_match);
     }
     if now.body_bytes() < then.body_bytes() {

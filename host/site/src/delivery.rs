@@ -1,4 +1,5 @@
-//! What a machine gets to recognize the repetition of a request. Receipts keep these digests for weeks, so they must not change.
+//! Describes a request with an id by digests, from which its machine tells a retry from a different request with the
+//! same id. Machines keep these digests in receipts for weeks, so the way they are computed must not change.
 
 use std::collections::BTreeSet;
 
@@ -55,16 +56,22 @@ fn has_signed_id(Route { of, signature, .. }: &Route) -> bool {
     signature.as_ref().is_some_and(|one| *one != Signature::Github && one.usual_id() == source)
 }
 
-/// Who vouches for a request's id, if a signature covers the id but not the path. Any id but an event's holds only for its body.
+/// A digest that identifies who has signed a request's id, for a signature that covers the id but not the path. `None`
+/// for other routes. A provider's own event id is identified by the secret alone. Any other id holds only together with
+/// its body.
 fn signer(route: &Route, body_digest: &[u8]) -> Option<u32> {
     let secret = route.of.signature.as_ref()?.secret.as_bytes();
     if has_signed_id(route) {
         return Some(mark([secret]));
     }
-    (!route.of.id_field.is_empty() && route.signature != Some(Signature::Twilio)).then(|| mark([secret, body_digest]))
+    let is_id_in_body = !route.of.id_field.is_empty();
+    // Twilio's signature covers the whole URL.
+    let signs_path = route.signature == Some(Signature::Twilio);
+    if is_id_in_body && !signs_path { Some(mark([secret, body_digest])) } else { None }
 }
 
-/// The other methods that a route has had, also under former paths. `earlier` has the routes of each deployment, the newest first.
+/// The other methods that a route has had, also under former paths. `earlier` has the routes of each deployment, the
+/// newest first.
 #[must_use]
 pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = Vec<v1::Route>>) -> Vec<String> {
     let mut paths = vec![route.pattern.clone()];
@@ -75,6 +82,8 @@ pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = Vec<v1::R
             .filter(|one| one.http_method == route.of.http_method)
             .filter_map(|one| Some((Pattern::parse(&one.path).ok()?, one.method)))
             .collect();
+        // If this deployment had the route's path, its method there is a former one. Otherwise, a route with one of the
+        // known methods shows a former path.
         if let Some((_, method)) = paths.iter().find_map(|known| routes.iter().find(|(path, _)| path.is_like(known))) {
             methods.insert(method.clone());
         } else if let Some((path, _)) = routes.iter().find(|(_, method)| methods.contains(method)) {
@@ -84,7 +93,7 @@ pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = Vec<v1::R
     methods.into_iter().filter(|method| *method != route.of.method).collect()
 }
 
-/// The key of a receipt at feature level 11.
+/// The key of a receipt in a cluster without the feature `WebhookSenders` (feature level 11).
 #[must_use]
 pub fn old_key(method: &str, principal: &str, id: &[u8]) -> Vec<u8> {
     digest([method.as_bytes(), principal.as_bytes(), id])
@@ -99,30 +108,37 @@ pub fn describe(
     principal: &str,
     id: &[u8],
 ) -> RouteDelivery {
-    let of = &route.of;
-    // The principal of a public route has the project's name.
-    let sender = if of.public { "" } else { principal };
+    let definition = &route.of;
+    // The principal of a public route contains the project's name, so it is left out of the id.
+    let sender = if definition.public { "" } else { principal };
     let segments = request.path.split('/').map(|part| crate::path::decoded(part).unwrap_or_default());
     let values = route.pattern.names().iter().filter_map(|name| request.params.get(name));
-    // A signature covers none of these headers, and providers count their attempts in them.
-    let compared =
-        request.headers.iter().filter(|(name, _)| of.signature.is_none() && !OF_ATTEMPT.contains(&name.as_str()));
+    // Signed requests are compared without headers: a signature covers none of them, and providers count attempts in
+    // them.
+    let compared = request
+        .headers
+        .iter()
+        .filter(|(name, _)| definition.signature.is_none() && !OF_ATTEMPT.contains(&name.as_str()));
+    // Each header is one number, with the digest of its name in the upper half, and that of its value in the lower.
     let mut headers: Vec<u64> =
         compared.map(|(name, value)| (u64::from(mark([name])) << 32) | u64::from(mark([value]))).collect();
     headers.sort_unstable();
     let body = digest([&request.body]);
     RouteDelivery {
         id: digest([sender.as_bytes(), id]).into(),
-        place: digest([of.http_method.clone()].into_iter().chain(segments)).into(),
-        values: digest([&of.http_method, &of.id_header, &of.id_field].into_iter().chain(values)).into(),
+        place: digest([definition.http_method.clone()].into_iter().chain(segments)).into(),
+        values: digest(
+            [&definition.http_method, &definition.id_header, &definition.id_field].into_iter().chain(values),
+        )
+        .into(),
         query: digest([&request.raw_query]).into(),
         signer: signer(route, &body),
         body: body.into(),
         headers,
         route: route.marks.to_vec(),
         other_routes: route.other_marks.clone(),
-        is_retried: of.signature.is_some(),
-        old_keys: [&of.method]
+        is_retried: definition.signature.is_some(),
+        old_keys: [&definition.method]
             .into_iter()
             .chain(former_methods)
             .map(|one| old_key(one, principal, id).into())

@@ -1,12 +1,12 @@
-//! The ids of requests: their digests, and where they are in a JSON body. All else of that body is skipped, because a parsed one
-//! would take many times its size.
+//! The ids of requests: their digests, and how they are found in a JSON body. The rest of that body is skipped instead
+//! of parsed, because a parsed body would take many times its size.
 
 use std::fmt;
 
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 
-/// A digest of a list, of 16 bytes.
+/// A digest of 16 bytes of a list. Each part is hashed with its length, so that different lists give different digests.
 pub(crate) fn digest(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut digest = Context::new(&SHA256);
     for part in parts {
@@ -16,7 +16,7 @@ pub(crate) fn digest(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u
     digest.finish().as_ref().iter().copied().take(16).collect()
 }
 
-/// A shorter digest, for what is compared with only a few others.
+/// A digest of 4 bytes, for a value that is compared with only a few others.
 pub(crate) fn mark(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u32 {
     digest(parts).first_chunk().copied().map_or(0, u32::from_le_bytes)
 }

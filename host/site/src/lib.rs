@@ -1,4 +1,5 @@
-//! What a project serves over HTTP (docs/modules/routes.md), without any I/O. Hosts and `telegraft deploy` share these rules.
+//! What a project serves over HTTP (docs/modules/routes.md), without any I/O. Hosts and `telegraft deploy` share these
+//! rules.
 //!
 //! | module | owns |
 //! |---|---|
@@ -38,7 +39,8 @@ pub const CONFIG_PATH: &str = "/telegraft.json";
 /// What the paths of sign-in and files begin with, in the projects that use them.
 pub const RESERVED_PATH: &str = "/_telegraft/";
 
-/// The headers that no project sets. A cookie would never come back to it, and could reach the other projects of a domain.
+/// The headers that a project cannot set. Most belong to the connection. A cookie would never be sent back to the
+/// project, whose modules see none, and could reach the other projects of a domain.
 const NOT_SET: [&str; 9] = [
     "connection",
     "content-length",

@@ -31,7 +31,7 @@ pub struct Page(HashMap<String, File>);
 /// Says why it is no valid page.
 pub fn decode(mut encoded: Bytes) -> Result<Vec<v1::PageFile>, String> {
     let mut page = v1::Page::default();
-    // Field by field, since millions of empty files would fit.
+    // The page is decoded field by field, and stops at the limit: millions of empty files would fit into its size.
     while !encoded.is_empty() && page.files.len() <= FILES_MAX {
         let next = prost::encoding::decode_key(&mut encoded).and_then(|(tag, kind)| {
             page.merge_field(tag, kind, &mut encoded, prost::encoding::DecodeContext::default())
@@ -61,8 +61,9 @@ impl Page {
         Self(files.into_iter().map(prepared).collect())
     }
 
-    /// What stays of an earlier page beside this one: the assets that neither this nor a `newer` result has. Together, all results
-    /// are within the bounds of one page.
+    /// Makes a page of the assets of an earlier deployment, which tabs that are still open may load. Of that
+    /// deployment's `files`, it keeps the assets that neither this page nor one of the `newer` such pages has.
+    /// Together, all such pages stay within the limits of one page.
     #[must_use]
     pub fn earlier(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
         let sizes = newer.iter().flat_map(|page| &page.0).map(|(path, file)| path.len() + file.content.len());
@@ -74,41 +75,44 @@ impl Page {
             let size = path.len() + content.len();
             if is_asset(&path) && !is_replaced && bytes + size <= BYTES_MAX && count + kept.len() < FILES_MAX {
                 bytes += size;
-                // A decoded file shares its memory with its whole page.
+                // It is copied, because a decoded file would keep the memory of its whole page.
                 kept.push(v1::PageFile { path, content: Bytes::copy_from_slice(&content) });
             }
         }
         Self::new(kept)
     }
 
-    /// The response to a GET request; `None` if there is no such file. A navigation gets the `fallback` then.
+    /// The response to a GET request; `None` if there is no such file.
+    ///
+    /// `/a` is answered with the file `a` or `a.html`, and `/a/` with `a/index.html`. If only the other form exists,
+    /// the request is redirected to it. If nothing matches, a request for a document gets the file `fallback`.
     #[must_use]
-    pub fn get(&self, request: &Parts, fallback: &str, own: &Headers) -> Option<Response<Bytes>> {
+    pub fn get(&self, request: &Parts, fallback: &str, page_headers: &Headers) -> Option<Response<Bytes>> {
         let Parts { uri, headers, .. } = request;
         let path = crate::path::decoded(uri.path().strip_prefix('/')?)?;
-        let file = |path: &str| Some(self.0.get(path)?.response(path, request, own));
-        // A document's relative links depend on the last slash.
-        let moved = |document: String, place: &str| {
+        let file = |path: &str| Some(self.0.get(path)?.response(path, request, page_headers));
+        // A redirect is needed because a document's relative links depend on whether its URL ends with a slash.
+        let redirect_if_exists = |document: String, location: &str| {
             self.0.get(&document)?;
-            let place = uri.query().map_or_else(|| place.to_owned(), |query| format!("{place}?{query}"));
+            let location = uri.query().map_or_else(|| location.to_owned(), |query| format!("{location}?{query}"));
             Response::builder()
                 .status(StatusCode::TEMPORARY_REDIRECT)
-                .header(header::LOCATION, place)
+                .header(header::LOCATION, location)
                 .body(Bytes::new())
                 .ok()
         };
-        let found = match uri.path().strip_suffix('/') {
-            Some(bare) => {
-                file(&format!("{path}index.html")).or_else(|| moved(format!("{}.html", path.strip_suffix('/')?), bare))
-            }
+        let file_response = match uri.path().strip_suffix('/') {
+            Some(bare) => file(&format!("{path}index.html"))
+                .or_else(|| redirect_if_exists(format!("{}.html", path.strip_suffix('/')?), bare)),
             None => file(&path)
-                .or_else(|| moved(format!("{path}/index.html"), &format!("{}/", uri.path())))
+                .or_else(|| redirect_if_exists(format!("{path}/index.html"), &format!("{}/", uri.path())))
                 .or_else(|| file(&format!("{path}.html"))),
         };
-        // A link to an upload outlasts `[files]`, and a browser would save the fallback under the upload's name.
+        // A link to an upload can outlast the project's `[files]`. A browser would save the fallback under the upload's
+        // name.
         let is_upload = Link::parse(uri.path()).is_some();
-        if found.is_some() || is_upload || !(asks_for_document(headers) || may_follow_link(&path, headers)) {
-            return found;
+        if file_response.is_some() || is_upload || !(asks_for_document(headers) || may_follow_link(&path, headers)) {
+            return file_response;
         }
         let mut response = file(fallback)?;
         response
@@ -124,7 +128,8 @@ pub fn asks_for_document(headers: &HeaderMap) -> bool {
     headers.get(FETCH_MODE).is_some_and(|mode| mode == "navigate") || accepts(headers, &header::ACCEPT, "text/html")
 }
 
-/// Whether nothing shows that a request is for data, a script or a picture. Crawlers and link previews often take any type.
+/// Whether nothing shows that a request is for data, a script or a picture. Crawlers and link previews often take any
+/// type.
 fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
     let has_ending = path.rsplit('/').next().is_some_and(|last| last.contains('.'));
     !has_ending
@@ -132,14 +137,18 @@ fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
         && listed(headers, &header::ACCEPT).all(|one| one.starts_with("*/*"))
 }
 
-/// Whether an [earlier](Page::earlier) page may answer a request. A removed service worker is not installed again.
+/// Whether the [assets of an earlier page](Page::earlier) may answer a request. They never answer that for a service
+/// worker, so that a removed one is not installed again.
 #[must_use]
 pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts) -> bool {
     is_asset(uri.path()) && !asks_for_document(headers) && !headers.contains_key("service-worker")
 }
 
-/// Whether a file is of a kind that bundlers rename with each change. Documents and data are removed on purpose.
+/// Whether a file is of a kind that bundlers rename with each change, so that an open tab may still need the old one.
+/// Documents and data are not: if they disappear, they were removed on purpose.
 fn is_asset(path: &str) -> bool {
-    let own = content_type(path);
-    ["text/javascript", "text/css", "application/wasm", "font/", "image/"].iter().any(|kind| own.starts_with(kind))
+    let file_type = content_type(path);
+    ["text/javascript", "text/css", "application/wasm", "font/", "image/"]
+        .iter()
+        .any(|kind| file_type.starts_with(kind))
 }

@@ -1,4 +1,5 @@
-//! One file of a page: its content type, and its response with revalidation, ranges and compression (RFC 9110, sections 12 to 14).
+//! One file of a page: its content type, and its response with revalidation, ranges and compression (RFC 9110, sections
+//! 12 to 14).
 
 use std::{io::Write as _, ops::Range};
 
@@ -29,7 +30,7 @@ pub fn content_type(path: &str) -> &'static str {
 /// A file that is ready to be served.
 pub struct File {
     content_type: String,
-    /// A digest of the content, so it is the same on all hosts.
+    /// The base of the ETag. It is a digest of the content, so it is the same on all hosts.
     tag: String,
     pub content: Bytes,
     gzip: Option<Bytes>,
@@ -39,29 +40,29 @@ impl File {
     pub fn new(path: &str, content: Bytes) -> Self {
         let kind = content_type(path);
         let is_text = kind.starts_with("text/");
-        let is_plain = is_text || ["json", "xml", "wasm", "icon", "otf", "ttf"].iter().any(|end| kind.ends_with(end));
+        let is_compressible =
+            is_text || ["json", "xml", "wasm", "icon", "otf", "ttf"].iter().any(|end| kind.ends_with(end));
+        let compressed = if is_compressible { gzip(&content) } else { None };
         Self {
             content_type: if is_text { format!("{kind}; charset=utf-8") } else { kind.to_owned() },
             tag: crate::hex(digest(&SHA256, &content).as_ref().split_at(12).0),
-            gzip: is_plain.then(|| gzip(&content)).flatten().filter(|gzip| gzip.len() < content.len()),
+            gzip: compressed.filter(|gzip| gzip.len() < content.len()),
             content,
         }
     }
 
     /// The response for this file, which has that `path` in its page.
-    pub fn response(&self, path: &str, request: &Parts, own: &Headers) -> Response<Bytes> {
-        let tag = |ending: &str| format!("\"{}{}{ending}\"", self.tag, own.tag);
+    pub fn response(&self, path: &str, request: &Parts, page_headers: &Headers) -> Response<Bytes> {
+        let tag = |ending: &str| format!("\"{}{}{ending}\"", self.tag, page_headers.tag);
         let length = self.content.len() as u64;
         let range = range(request, &tag(""), length);
-        // A range counts the bytes of the file itself.
-        let gzip = self
-            .gzip
-            .as_ref()
-            .filter(|_| range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip"));
+        // A range counts the bytes of the uncompressed file, so only the whole file is sent compressed.
+        let may_compress = range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip");
+        let gzip = if may_compress { self.gzip.as_ref() } else { None };
         let plain_tag = tag("");
         let tag = tag(if gzip.is_some() { "-gzip" } else { "" });
         let mut headers = HeaderMap::new();
-        // A client that knows the uncompressed file may get the same file compressed.
+        // A client whose `If-Match` names the uncompressed file may get the same file compressed.
         let is_expected = is_expected(&request.headers, &tag) || is_expected(&request.headers, &plain_tag);
         let mut set =
             |name: HeaderName, value: &str| headers.extend(HeaderValue::try_from(value).map(|value| (name, value)));
@@ -86,10 +87,12 @@ impl File {
             set(header::ACCEPT_RANGES, "bytes");
             set(header::CONTENT_TYPE, &self.content_type);
             set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-            gzip.iter().for_each(|_| set(header::CONTENT_ENCODING, "gzip"));
+            if gzip.is_some() {
+                set(header::CONTENT_ENCODING, "gzip");
+            }
         }
         if !status.is_client_error() {
-            own.apply(path, &mut headers);
+            page_headers.apply(path, &mut headers);
         }
         let mut response = Response::new(body);
         *response.status_mut() = status;
@@ -98,18 +101,22 @@ impl File {
     }
 }
 
-/// The part that a request gets of a file of this size; `None` for the whole file. That also answers several ranges, a malformed
-/// one, and one of an empty file, for which some CDNs ask.
+/// The range that a request asks for in a file with this ETag and size. Fails if the range lies outside the file.
+///
+/// Returns `None` for the whole file. That is also the answer to several ranges, to a malformed one, to an outdated
+/// `If-Range`, and to a range of an empty file, for which some CDNs ask.
 pub fn range(request: &Parts, tag: &str, size: u64) -> Result<Option<Range<u64>>, RangeUnsatisfiableError> {
-    let is_same = request.headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
-    let counts = is_same && request.method == Method::GET && size > 0;
-    let asked = request.headers.get(header::RANGE).and_then(|value| parse_range_header(value.to_str().ok()?).ok());
-    let Some(asked) = asked.filter(|ranges| counts && ranges.len() == 1) else { return Ok(None) };
-    Ok(asked.validate(size)?.pop().map(|range| *range.start()..*range.end() + 1))
+    let is_same_file = request.headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
+    if !is_same_file || request.method != Method::GET || size == 0 {
+        return Ok(None);
+    }
+    let requested = request.headers.get(header::RANGE).and_then(|value| parse_range_header(value.to_str().ok()?).ok());
+    let Some(requested) = requested.filter(|ranges| ranges.len() == 1) else { return Ok(None) };
+    Ok(requested.validate(size)?.pop().map(|range| *range.start()..*range.end() + 1))
 }
 
-/// Whether a client accepts the file with this tag: it has sent no `If-Match`, or one that names the file. A weak tag names none
-/// (RFC 9110, section 13.1.1).
+/// Whether a client accepts the file with this tag: it has sent no `If-Match`, or one that names the file. A weak tag
+/// names none (RFC 9110, section 13.1.1).
 pub fn is_expected(headers: &HeaderMap, tag: &str) -> bool {
     !headers.contains_key(header::IF_MATCH) || listed(headers, &header::IF_MATCH).any(|one| one == "*" || one == tag)
 }

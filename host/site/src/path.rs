@@ -5,11 +5,13 @@ use std::collections::HashMap;
 /// The values of a pattern's names.
 pub type Params = HashMap<String, String>;
 
-/// The order is that of precedence.
+/// A part of a pattern between slashes. The variants are in the order of their precedence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Segment {
     Literal(String),
+    /// `{NAME}`: any one segment that is not empty.
     One,
+    /// `{*NAME}`: the rest of the path.
     Rest,
 }
 
@@ -60,17 +62,17 @@ impl Pattern {
         self.segments == other.segments
     }
 
-    /// Whether it takes some of the paths that the `other` one matches.
+    /// Whether this pattern has precedence over `other`, and matches some of the same paths. `/a/b` shadows `/a/{x}`.
     pub(crate) fn hides(&self, other: &Self) -> bool {
-        let is_first = self.segments < other.segments;
+        let has_precedence = self.segments < other.segments;
         for pair in self.segments.iter().zip(&other.segments) {
             match pair {
-                (Segment::Rest, _) | (_, Segment::Rest) => return is_first,
+                (Segment::Rest, _) | (_, Segment::Rest) => return has_precedence,
                 (Segment::Literal(own), Segment::Literal(theirs)) if own != theirs => return false,
                 _ => {}
             }
         }
-        is_first && self.segments.len() == other.segments.len()
+        has_precedence && self.segments.len() == other.segments.len()
     }
 
     /// Its segments, without their names.

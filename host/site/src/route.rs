@@ -25,8 +25,10 @@ pub const CLIENT_ADDRESS: &str = "telegraft-client-address";
 /// Maximum number of routes of a project. A request is compared with each.
 const ROUTES_MAX: usize = 256;
 const HTTP_METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
-/// The size of a body, unless the route sets one, and the largest that it may set; in bytes.
-const BODY_BYTES: (u32, u32) = (256 << 10, 16 << 20);
+/// Maximum size of a body unless the route sets one, in bytes.
+const BODY_BYTES_DEFAULT: u32 = 256 << 10;
+/// The largest size that a route may set, in bytes.
+const BODY_BYTES_MAX: u32 = 16 << 20;
 /// Requests per second of a public route that sets no rate.
 const PUBLIC_RATE: u32 = 100;
 /// The headers that no module sees, since a write's request stays in the log.
@@ -40,11 +42,12 @@ pub struct Route {
     /// How its requests are signed.
     pub signature: Option<Signature>,
     pub(crate) pattern: Pattern,
-    /// Digests of its path's shape and of its module's method. A deployment usually keeps one of them.
+    /// Fingerprints of the shape of its path, and of its module's method. A receipt recognizes the route by either,
+    /// since a deployment that changes a route usually keeps one of them.
     pub(crate) marks: [u32; 2],
-    /// The further marks of the project's routes that could get the same requests under another path.
+    /// The fingerprints of the project's other routes that could get the same requests under another path.
     pub(crate) other_marks: Vec<u32>,
-    /// The marks of the paths of those routes that also have the same module's method.
+    /// The fingerprints of the paths of those other routes that also call the same method.
     pub(crate) sibling_marks: Vec<u32>,
     /// What a retry must have in common with the first attempt.
     pub(crate) retry_match: RetryMatch,
@@ -54,35 +57,35 @@ pub struct Route {
 ///
 /// # Errors
 ///
-/// Returns the place of the first invalid one, and what is wrong with it.
+/// Returns the index of the first invalid one, and what is wrong with it.
 pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, (usize, String)> {
-    let mut all: Vec<Route> = Vec::new();
-    for (place, route) in routes.iter().enumerate() {
-        let route = Route::new(route.clone(), machines).map_err(|why| (place, why))?;
-        if let Some(same) = all.iter().find(|one| one.is_like(&route)) {
-            return Err((place, format!("it has the same requests as {} {}", same.of.http_method, same.of.path)));
+    let mut parsed: Vec<Route> = Vec::new();
+    for (index, route) in routes.iter().enumerate() {
+        let route = Route::new(route.clone(), machines).map_err(|why| (index, why))?;
+        if let Some(same) = parsed.iter().find(|one| one.is_like(&route)) {
+            return Err((index, format!("it has the same requests as {} {}", same.of.http_method, same.of.path)));
         }
-        if place == ROUTES_MAX {
-            return Err((place, format!("a project has at most {ROUTES_MAX} routes")));
+        if index == ROUTES_MAX {
+            return Err((index, format!("a project has at most {ROUTES_MAX} routes")));
         }
-        all.push(route);
+        parsed.push(route);
     }
-    all.sort_by(|one, other| one.pattern.cmp(&other.pattern));
+    parsed.sort_by(|one, other| one.pattern.cmp(&other.pattern));
     let with_marks = |route: &Route| Route {
-        other_marks: route.marks_of_others(&all),
-        sibling_marks: route.marks_of_siblings(&all),
+        other_marks: route.marks_of_others(&parsed),
+        sibling_marks: route.marks_of_siblings(&parsed),
         ..route.clone()
     };
-    Ok(all.iter().map(with_marks).collect())
+    Ok(parsed.iter().map(with_marks).collect())
 }
 
-/// The one of a project's `machines`, each a name or a prefix, that covers all machines which a route's `machine` may name. A
-/// name comes before a prefix.
+/// Finds the entry of a project's `machines`, each a name or a prefix, that covers all machines which a route's
+/// `machine` may name. For example, `team/*` covers `team/{id}`. An exact name wins over a prefix.
 #[must_use]
 pub fn owner<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
-    let fixed = machine.split('{').next().unwrap_or_default();
+    let fixed_part = machine.split('{').next().unwrap_or_default();
     let by_prefix =
-        || machines.iter().find(|one| Selector(one).prefix().is_some_and(|prefix| fixed.starts_with(prefix)));
+        || machines.iter().find(|one| Selector(one).prefix().is_some_and(|prefix| fixed_part.starts_with(prefix)));
     machines.iter().find(|one| *one == machine).or_else(by_prefix)
 }
 
@@ -100,58 +103,73 @@ fn retry_match_of(route: &v1::Route) -> Result<RetryMatch, String> {
 }
 
 impl Route {
-    fn new(of: v1::Route, machines: &[String]) -> Result<Self, String> {
-        if !HTTP_METHODS.contains(&&*of.http_method) {
+    fn new(definition: v1::Route, machines: &[String]) -> Result<Self, String> {
+        if !HTTP_METHODS.contains(&&*definition.http_method) {
             return Err(format!("its HTTP method must be one of {}", HTTP_METHODS.join(", ")));
         }
-        if [CONFIG_PATH, "/socket"].contains(&&*of.path) {
-            return Err(format!("hosts answer {} themselves", of.path));
+        if [CONFIG_PATH, "/socket"].contains(&&*definition.path) {
+            return Err(format!("hosts answer {} themselves", definition.path));
         }
-        let pattern = Pattern::parse(&of.path)?;
-        let signature = of.signature.as_ref().map(Signature::new).transpose()?;
-        let marks = [mark(pattern.shape()), mark([&of.method])];
-        let retry_match = retry_match_of(&of)?;
-        let route =
-            Self { of, signature, pattern, marks, other_marks: Vec::new(), sibling_marks: Vec::new(), retry_match };
-        let of = &route.of;
+        let pattern = Pattern::parse(&definition.path)?;
+        let signature = definition.signature.as_ref().map(Signature::new).transpose()?;
+        let marks = [mark(pattern.shape()), mark([&definition.method])];
+        let retry_match = retry_match_of(&definition)?;
+        let route = Self {
+            of: definition,
+            signature,
+            pattern,
+            marks,
+            other_marks: Vec::new(),
+            sibling_marks: Vec::new(),
+            retry_match,
+        };
+        let definition = &route.of;
+        // The machine's name is checked by filling it in with a harmless value for each name in the path.
         let sample = route.pattern.single_names().map(|name| (name.to_owned(), "a".to_owned())).collect();
         if route.machine(&sample).is_none() {
             return Err(format!(
                 "{:?} is not a machine's name, in which {{NAME}} may stand for a segment of the path",
-                of.machine
+                definition.machine
             ));
         }
-        if owner(&of.machine, machines).is_none() {
-            return Err(format!("{} is not among the project's machines", of.machine));
+        if owner(&definition.machine, machines).is_none() {
+            return Err(format!("{} is not among the project's machines", definition.machine));
         }
         let is_name = |name: &str| {
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._".contains(&byte))
         };
-        let is_method = of.method.split_once('/').is_some_and(|(service, name)| is_name(service) && is_name(name));
-        if !is_method || of.method.starts_with("telegraft.") || of.method.starts_with("grpc.") {
-            return Err(format!("{:?} is not the full name of a module's method", of.method));
+        let is_method =
+            definition.method.split_once('/').is_some_and(|(service, name)| is_name(service) && is_name(name));
+        if !is_method || definition.method.starts_with("telegraft.") || definition.method.starts_with("grpc.") {
+            return Err(format!("{:?} is not the full name of a module's method", definition.method));
         }
-        if route.signature.is_some() && !of.public {
+        if route.signature.is_some() && !definition.public {
             return Err("the sender of a signed request has no token: add public = true".to_owned());
         }
-        if of.body_bytes > BODY_BYTES.1 {
-            return Err(format!("a body has at most {} MiB: large files belong in object storage", BODY_BYTES.1 >> 20));
+        if definition.body_bytes > BODY_BYTES_MAX {
+            return Err(format!(
+                "a body has at most {} MiB: large files belong in object storage",
+                BODY_BYTES_MAX >> 20
+            ));
         }
         route.check_headers().map(|()| route)
     }
 
     fn check_headers(&self) -> Result<(), String> {
-        let of = &self.of;
-        if !of.id_header.is_empty() && !of.id_field.is_empty() {
+        let definition = &self.of;
+        if !definition.id_header.is_empty() && !definition.id_field.is_empty() {
             return Err("a request's id is in a header or in the body, not in both".to_owned());
         }
-        if let Some(name) =
-            of.headers.iter().chain(Some(&of.id_header).filter(|name| !name.is_empty())).find(|name| !is_header(name))
+        if let Some(name) = definition
+            .headers
+            .iter()
+            .chain(Some(&definition.id_header).filter(|name| !name.is_empty()))
+            .find(|name| !is_header(name))
         {
             return Err(format!("{name:?} is not the name of a header, in lowercase"));
         }
         let is_signature = |name: &str| self.signature.as_ref().is_some_and(|signature| signature.header() == name);
-        match of.headers.iter().find(|name| CREDENTIALS.contains(&name.as_str()) || is_signature(name)) {
+        match definition.headers.iter().find(|name| CREDENTIALS.contains(&name.as_str()) || is_signature(name)) {
             Some(name) => Err(format!(
                 "a module cannot see the header {name}, since credentials must stay out of the log: the host checks tokens and signatures"
             )),
@@ -178,12 +196,12 @@ impl Route {
         marks.into_iter().filter(|one| !self.marks.contains(one)).collect()
     }
 
-    /// Whether both have the same requests.
+    /// Whether both routes match the same requests.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.of.http_method == other.of.http_method && self.pattern.is_like(&other.pattern)
     }
 
-    /// Whether it takes some requests from the `other` one.
+    /// Whether this route has precedence over `other` for some of its requests.
     pub(crate) fn hides(&self, other: &Self) -> bool {
         self.of.http_method == other.of.http_method && self.pattern.hides(&other.pattern)
     }
@@ -202,7 +220,7 @@ impl Route {
         let mut name = parts.next()?.to_owned();
         for part in parts {
             let (key, rest) = part.split_once('}')?;
-            // A slash would lead to the machines of a longer prefix.
+            // A value must have no slash, which would lead to the machines of a longer prefix.
             name.extend([params.get(key).filter(|value| value.bytes().all(is_plain))?, rest]);
         }
         ((1..=128).contains(&name.len()) && name.bytes().all(|byte| is_plain(byte) || byte == b'/')).then_some(name)
@@ -211,13 +229,17 @@ impl Route {
     /// Maximum size of a request's body, in bytes.
     #[must_use]
     pub fn body_bytes(&self) -> usize {
-        (if self.of.body_bytes == 0 { BODY_BYTES.0 } else { self.of.body_bytes }) as usize
+        (if self.of.body_bytes == 0 { BODY_BYTES_DEFAULT } else { self.of.body_bytes }) as usize
     }
 
     /// Maximum number of requests per second, if there is one.
     #[must_use]
     pub fn rate(&self) -> Option<u32> {
-        Some(self.of.rate).filter(|rate| *rate > 0).or(self.of.public.then_some(PUBLIC_RATE))
+        match self.of.rate {
+            0 if self.of.public => Some(PUBLIC_RATE),
+            0 => None,
+            rate => Some(rate),
+        }
     }
 
     /// What the module sees of a request.
@@ -267,6 +289,7 @@ pub fn response(
     ];
     let own = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let content_type = (!content_type.is_empty()).then_some((header::CONTENT_TYPE.as_str(), content_type.as_str()));
+    // Later headers replace earlier ones.
     for (name, value) in defaults.into_iter().chain(own).chain(content_type) {
         let invalid = || format!("the header {name:.100?} is invalid, or not one that a module may set");
         let name =

@@ -1,4 +1,5 @@
-//! The rules of a project's sign-in (docs/modules/sign-in.md): which are valid, whom they let in, and the ids of such users.
+//! The rules of a project's sign-in (docs/modules/sign-in.md): which are valid, whom they let in, and the ids of such
+//! users.
 
 use std::net::IpAddr;
 
@@ -31,7 +32,8 @@ const ID_BYTES: usize = 16;
 const ALLOW_RULE: &str =
     "`allow` must list who may sign in: \"ada@example.com\", \"*@example.com\", or \"*\" for anyone";
 
-/// The id of an issuer's user. A provider's name is no part of it, because that may pass to another issuer.
+/// The id of an issuer's user. It does not depend on the provider's name, which a project may later give to another
+/// issuer.
 #[must_use]
 pub fn user_id(issuer: &str, subject: &str) -> String {
     format!("{ID_PREFIX}{}", hex(&digest(&SHA256, format!("{issuer}\n{subject}").as_bytes()).as_ref()[..ID_BYTES]))
@@ -53,7 +55,10 @@ pub fn secret_name(provider: &str) -> String {
 /// Whether a provider's user may sign in. `email` is verified and in lowercase, or else empty.
 #[must_use]
 pub fn allows(provider: &SignInProvider, email: &str) -> bool {
-    provider.allow.iter().any(|one| one.strip_prefix('*').map_or(one == email, |end| email.ends_with(end)))
+    provider.allow.iter().any(|entry| match entry.strip_prefix('*') {
+        Some(suffix) => email.ends_with(suffix),
+        None => entry == email,
+    })
 }
 
 /// Whether a grant reaches only these machines.
@@ -128,6 +133,7 @@ fn is_issuer(text: &str) -> bool {
     is_protected && is_word(text) && !host.is_empty() && !text.contains(['?', '#', '@', '*'])
 }
 
+/// Whether an entry of `allow` is `*`, `*@DOMAIN` or an address, in lowercase.
 fn is_pattern(text: &str) -> bool {
     let is_part = |part: &str| is_word(part) && !part.contains(['*', '@']) && part == part.to_ascii_lowercase();
     text == "*" || text.split_once('@').is_some_and(|(user, domain)| (user == "*" || is_part(user)) && is_part(domain))

@@ -108,77 +108,128 @@ impl Signature {
     ///
     /// Says why it is refused, and nothing about the secrets.
     pub fn verify(&self, secrets: &[String], head: &Parts, body: &[u8], now: u64) -> Result<(), String> {
-        let text = |name: &str| {
+        let SignatureCheck { expected, received, signed_time } = self.prepare_check(secrets, head, body)?;
+        // Only hashes are compared, so the time of a comparison says nothing about the signature.
+        let hash = |tag: &[u8]| digest::digest(&digest::SHA256, tag).as_ref().to_vec();
+        let expected: Vec<_> = expected.iter().map(|tag| hash(tag.as_ref())).collect();
+        if !received.iter().any(|tag| expected.contains(&hash(tag))) {
+            return Err(WRONG.to_owned());
+        }
+        if let Some(time) = signed_time
+            && !time.parse().is_ok_and(|time: u64| time.abs_diff(now) <= TOLERANCE_SECONDS)
+        {
+            return Err(format!("the signed time is more than {TOLERANCE_SECONDS} s from the host's"));
+        }
+        Ok(())
+    }
+
+    /// Reads a request's signatures, and computes those that it should have. Fails if a header is missing.
+    fn prepare_check<'h>(
+        &self,
+        secrets: &[String],
+        head: &'h Parts,
+        body: &[u8],
+    ) -> Result<SignatureCheck<'h>, String> {
+        let header_text = |name: &str| {
             head.headers
                 .get(name)
                 .and_then(|value| value.to_str().ok())
                 .ok_or_else(|| format!("the request lacks the header {name}"))
         };
-        let is_of_svix = *self == Self::Standard && head.headers.contains_key(Self::Svix.header());
-        let given =
-            text(self.header()).map_err(|why| if is_of_svix { why + ": it needs the scheme svix" } else { why })?;
+        let is_from_svix = *self == Self::Standard && head.headers.contains_key(Self::Svix.header());
+        let given = header_text(self.header())
+            .map_err(|why| if is_from_svix { why + ": it needs the scheme svix" } else { why })?;
         let hex = |digits: &str| from_hex(digits.as_bytes());
         let keys = || secrets.iter().map(String::as_bytes);
-        let after = |before: &str| -> Vec<hmac::Tag> { keys().map(|key| sign(key, before, body)).collect() };
-        let (expected, tags, time): (Vec<hmac::Tag>, Vec<Vec<u8>>, Option<&str>) = match self {
+        let sign_with_prefix = |prefix: &str| -> Vec<hmac::Tag> { keys().map(|key| sign(key, prefix, body)).collect() };
+        Ok(match self {
             Self::Standard | Self::Svix => {
-                let time = text(if *self == Self::Svix { "svix-timestamp" } else { "webhook-timestamp" })?;
-                let id = text(self.usual_id().0)?;
-                let tags = given.split(' ').filter_map(|one| STANDARD.decode(one.strip_prefix("v1,")?).ok());
-                (keys().map(|key| standard(key, id, time, body)).collect(), tags.collect(), Some(time))
+                let time = header_text(if *self == Self::Svix { "svix-timestamp" } else { "webhook-timestamp" })?;
+                let id = header_text(self.usual_id().0)?;
+                let received = given.split(' ').filter_map(|one| STANDARD.decode(one.strip_prefix("v1,")?).ok());
+                SignatureCheck {
+                    expected: keys().map(|key| standard(key, id, time, body)).collect(),
+                    received: received.collect(),
+                    signed_time: Some(time),
+                }
             }
             Self::Stripe => {
                 let values = |key| given.split(',').filter_map(move |pair| pair.trim().strip_prefix(key));
                 let time = values("t=").next().unwrap_or_default();
-                (after(&format!("{time}.")), values("v1=").filter_map(hex).collect(), Some(time))
+                SignatureCheck {
+                    expected: sign_with_prefix(&format!("{time}.")),
+                    received: values("v1=").filter_map(hex).collect(),
+                    signed_time: Some(time),
+                }
             }
             Self::Slack => {
-                let time = text("x-slack-request-timestamp")?;
-                (after(&format!("v0:{time}:")), Vec::from_iter(given.strip_prefix("v0=").and_then(hex)), Some(time))
+                let time = header_text("x-slack-request-timestamp")?;
+                SignatureCheck {
+                    expected: sign_with_prefix(&format!("v0:{time}:")),
+                    received: Vec::from_iter(given.strip_prefix("v0=").and_then(hex)),
+                    signed_time: Some(time),
+                }
             }
             Self::Twilio => {
                 let tag = STANDARD.decode(given).unwrap_or_default();
-                (twilio(secrets, head, body, tag.len()).unwrap_or_default(), vec![tag], None)
+                SignatureCheck {
+                    expected: twilio(secrets, head, body, tag.len()).unwrap_or_default(),
+                    received: vec![tag],
+                    signed_time: None,
+                }
             }
-            Self::Github => (after(""), Vec::from_iter(given.strip_prefix("sha256=").and_then(hex)), None),
+            Self::Github => SignatureCheck {
+                expected: sign_with_prefix(""),
+                received: Vec::from_iter(given.strip_prefix("sha256=").and_then(hex)),
+                signed_time: None,
+            },
             Self::Hmac(_) => {
                 let tag = given.strip_prefix("sha256=").unwrap_or(given);
-                (after(""), hex(tag).into_iter().chain(STANDARD.decode(tag)).collect(), None)
+                SignatureCheck {
+                    expected: sign_with_prefix(""),
+                    received: hex(tag).into_iter().chain(STANDARD.decode(tag)).collect(),
+                    signed_time: None,
+                }
             }
-        };
-        // Only hashes are compared, so the time of a comparison says nothing about the signature.
-        let hash = |tag: &[u8]| digest::digest(&digest::SHA256, tag).as_ref().to_vec();
-        let expected: Vec<_> = expected.iter().map(|tag| hash(tag.as_ref())).collect();
-        if !tags.iter().any(|tag| expected.contains(&hash(tag))) {
-            return Err(WRONG.to_owned());
-        }
-        if time.is_some_and(|time| !time.parse().is_ok_and(|time: u64| time.abs_diff(now) <= TOLERANCE_SECONDS)) {
-            return Err(format!("the signed time is more than {TOLERANCE_SECONDS} s from the host's"));
-        }
-        Ok(())
+        })
     }
+}
+
+/// What is compared to verify a request. It is valid if one of the received signatures is among the expected ones.
+struct SignatureCheck<'h> {
+    /// The signatures that the route's secrets give.
+    expected: Vec<hmac::Tag>,
+    /// The signatures in the request.
+    received: Vec<Vec<u8>>,
+    /// The time that the signature covers, in seconds since the Unix epoch, if the scheme has one.
+    signed_time: Option<&'h str>,
 }
 
 /// The refusal of a signature that does not fit.
 const WRONG: &str = "the signature does not fit the body and the route's secret";
 
-fn sign(key: &[u8], before: &str, body: &[u8]) -> hmac::Tag {
+fn sign(key: &[u8], prefix: &str, body: &[u8]) -> hmac::Tag {
     let mut signing = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
-    signing.update(before.as_bytes());
+    signing.update(prefix.as_bytes());
     signing.update(body);
     signing.sign()
 }
 
-/// The signatures that Twilio may have given a request. A proxy hides the URL's scheme, and Twilio signs it with or without a port.
+/// The signatures that Twilio may have given a request; `None` if no signature can be valid. There are several, because
+/// a proxy hides the URL's scheme, and Twilio signs the URL with or without its port. `tag_bytes`, the length of the
+/// received signature, tells SHA-256 from SHA-1.
 fn twilio(secrets: &[String], head: &Parts, body: &[u8], tag_bytes: usize) -> Option<Vec<hmac::Tag>> {
     let address: Authority =
         head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.to_str().ok()?.parse().ok())?;
     let name = address.host();
     let target = head.uri.path_and_query()?;
-    // The URL has the digest of a body that is not a form.
+    // If the body is not a form, Twilio puts its digest into the URL, and signs only that.
     let form = match target.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("bodySHA256=")) {
         Some(given) => {
-            (from_hex(given.as_bytes())? == digest::digest(&digest::SHA256, body).as_ref()).then(String::new)?
+            if from_hex(given.as_bytes())? != digest::digest(&digest::SHA256, body).as_ref() {
+                return None;
+            }
+            String::new()
         }
         None => {
             let mut fields: Vec<_> = form_urlencoded::parse(body).take(FIELDS_MAX + 1).collect();
@@ -210,7 +261,7 @@ pub fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> hmac::
     sign(serialized_key(secret).as_deref().unwrap_or(secret), &format!("{id}.{timestamp}."), body)
 }
 
-/// The key of a secret that has the standard's form, `whsec_` and base64. Any other secret is its own key.
+/// Decodes a secret of the standard's form, `whsec_` and base64. `None` for any other secret, which is used as it is.
 fn serialized_key(secret: &[u8]) -> Option<Vec<u8>> {
     let text = str::from_utf8(secret).ok()?.strip_prefix("whsec_")?;
     // Tools wrap long base64 into lines.

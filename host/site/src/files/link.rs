@@ -1,4 +1,5 @@
-//! A link is `/_telegraft/files/GROUP/ID/UNTIL/show?PROOF`, or has `save` in place of `show`. Its proof covers its path.
+//! A link is `/_telegraft/files/GROUP/ID/UNTIL/show?PROOF`, or has `save` in place of `show`. Its proof covers its
+//! path.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What an upload says of its file. Owns that a name is one line without a path, and that a type is well formed.
+//! What an upload says about its file. A name is reduced to one line without a path, and a type to a well-formed one.
 
 use http::{StatusCode, header, request::Parts};
 
@@ -26,7 +26,7 @@ pub struct Offer {
     pub content_type: String,
     /// Its size, in bytes.
     pub size: u64,
-    /// Whether the user only asks if it would be taken.
+    /// Whether the user only asks whether such a file would be accepted, and sends none.
     pub is_check: bool,
 }
 
@@ -59,7 +59,8 @@ impl Offer {
     }
 }
 
-/// A name without its folders, and without characters that break or reverse a line. A long one keeps its end, which has its kind.
+/// A file's name without its folders, and without characters that break or reverse a line. A long name is cut at its
+/// beginning, so that it keeps its extension.
 fn plain_name(given: &str) -> String {
     let is_hidden = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let name = given.rsplit(['/', '\\']).next().unwrap_or_default().replace(is_hidden, "");
@@ -67,7 +68,7 @@ fn plain_name(given: &str) -> String {
     end.map(str::trim).filter(|name| !name.trim_matches('.').is_empty()).unwrap_or("file").to_owned()
 }
 
-/// A type in lowercase, without parameters.
+/// A content type in lowercase, without parameters. A malformed one becomes [`UNKNOWN`].
 pub(super) fn plain_type(given: &str) -> String {
     let kind = given.split(';').next().unwrap_or_default().trim();
     let is_word = |word: &str| {
@@ -78,7 +79,8 @@ pub(super) fn plain_type(given: &str) -> String {
     if is_type { kind.to_ascii_lowercase() } else { UNKNOWN.to_owned() }
 }
 
-/// The type of a file that begins with these bytes. The `stated` one counts only where they cannot tell.
+/// The content type of a file that begins with the bytes `start`. If they are the signature of a known type, that type
+/// wins. Otherwise the `stated` type counts, unless it is one whose signature the file should have had.
 #[must_use]
 pub fn true_type<'t>(stated: &'t str, start: &[u8]) -> &'t str {
     let fits = |signature: &[u8]| {

@@ -1,5 +1,8 @@
-//! The head of a download. A file comes from the page's own origin, so browsers get its type only if that cannot be a script or a
-//! style sheet, show it only if it cannot contain one, and put it into a sandbox in any case.
+//! The head of the response to a download.
+//!
+//! An uploaded file is served from the page's own origin, so it must never run there. A browser gets the file's real
+//! type only if that cannot be a script or a style sheet. It shows the file inline only if the file cannot contain a
+//! script. And it puts the file into a sandbox in any case.
 
 use std::ops::Range;
 
@@ -81,10 +84,11 @@ fn for_browsers(kind: &str) -> (&str, bool) {
     }
 }
 
-/// The name in UTF-8 (RFC 6266), and in plain letters for programs that read only those.
-fn disposition(name: &str, is_shown: bool) -> String {
+/// The value of `Content-Disposition`. It has the name in UTF-8 (RFC 6266), and in ASCII for programs that read only
+/// that.
+fn disposition(name: &str, is_inline: bool) -> String {
     let plain = name.replace(|c: char| !c.is_ascii_alphanumeric() && !" -_.".contains(c), "_");
     let encoded: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
     let encoded = encoded.replace('+', "%20").replace('*', "%2A");
-    format!("{}; filename=\"{plain}\"; filename*=UTF-8''{encoded}", if is_shown { "inline" } else { "attachment" })
+    format!("{}; filename=\"{plain}\"; filename*=UTF-8''{encoded}", if is_inline { "inline" } else { "attachment" })
 }
