@@ -1,8 +1,9 @@
 //! A bucket of S3-compatible object storage. Names of files are the ends of keys, after a common prefix.
 //!
-//! An object gets its key when its upload is complete, never before. While one is sent in parts, another object, whose key
-//! ends with the name of the [draft](super::Draft), has the upload's key and id as JSON. So whoever finds that the writer has
-//! ended can abort the upload, whose parts would otherwise be stored, and paid for, without being visible.
+//! An object appears under its key only when its upload is complete. During a multipart upload, a second object serves
+//! as a *marker*: its key ends with the name of the [draft](super::Draft), and it contains the upload's key and id as
+//! JSON. A host that finds the marker of a dead writer can therefore abort the upload. Otherwise the parts would stay
+//! stored, and be paid for, without appearing in any listing.
 
 use std::{
     ffi::OsString,
@@ -47,9 +48,9 @@ const PARTS_AT_ONCE: usize = 4;
 const REQUEST_TIMEOUT: &str = "120s";
 /// How often `object_store` itself repeats a request that got no answer, in about a second.
 const RETRIES_MAX: usize = 5;
-/// Maximum size of the description of an upload. A larger object is something else.
+/// Maximum size of a draft's marker, in bytes. A larger object under that key is not parsed.
 const UPLOAD_BYTES_MAX: u64 = 64 << 10;
-/// The form of a bucket's URL.
+/// The error message for a malformed URL of a bucket.
 const FORM: &str = "must have the form s3://BUCKET or s3://BUCKET/PREFIX. Credentials, region and server come from the \
                     environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL)";
 
@@ -86,11 +87,11 @@ pub struct Bucket {
     checksummed: Arc<OnceLock<AmazonS3>>,
     name: Arc<str>,
     prefix: Path,
-    /// What a transfer waits for.
+    /// Which failures are retried while an object is written or streamed.
     outage: Awaited,
 }
 
-/// How a bucket is reached without the environment.
+/// Explicit connection settings for a bucket, used instead of the `AWS_…` environment variables.
 pub struct Access<'a> {
     /// The server, as `SCHEME://HOST[:PORT]`.
     pub endpoint: &'a str,
@@ -98,11 +99,11 @@ pub struct Access<'a> {
     pub region: &'a str,
     /// `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
     pub credentials: &'a str,
-    /// Makes all requests. They have no time limit but its own.
+    /// The HTTP client for all requests. Only the client's own timeout applies to them.
     pub client: reqwest::Client,
 }
 
-/// An upload that has begun. By default none.
+/// A multipart upload that has begun. The default value, with an empty id, stands for an upload that has not begun yet.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Upload {
     /// The key of the object, once the upload is complete.
@@ -111,7 +112,7 @@ pub struct Upload {
     id: String,
 }
 
-/// The bucket and the prefix in a URL, without `s3://`.
+/// Splits a URL, given without its `s3://`, into the bucket's name and the prefix of its keys.
 pub fn parse(rest: &str) -> anyhow::Result<(&str, Path)> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
@@ -129,7 +130,7 @@ impl Bucket {
     /// If one of these is missing or wrong. Sends no request.
     pub fn open(rest: &str) -> anyhow::Result<Self> {
         let (name, prefix) = parse(rest)?;
-        // A second call changes nothing.
+        // Installing fails if the process has a crypto provider already, which is harmless.
         #[expect(
             deprecated,
             reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile"
@@ -154,7 +155,8 @@ impl Bucket {
         Ok(Self { store, builder, checksummed: Arc::default(), name: name.into(), prefix, outage: Awaited::AnyOutage })
     }
 
-    /// The bucket of a URL without `s3://`. It takes nothing from the environment, and never asks a service for credentials.
+    /// The bucket of a URL without `s3://`. It takes nothing from the environment, and never asks a service for
+    /// credentials.
     ///
     /// # Errors
     ///
@@ -200,7 +202,7 @@ impl Bucket {
         Self { prefix: self.key(name), ..self.clone() }
     }
 
-    /// The part of the bucket that this one is within.
+    /// The same bucket, with the last segment of the prefix removed.
     pub fn outer(&self) -> Self {
         let mut parts: Vec<_> = self.prefix.parts().collect();
         parts.pop();
@@ -218,8 +220,8 @@ impl Bucket {
     }
 
     /// The error of a request: what failed, and the store's reason.
-    fn failed(&self, doing: &str, key: &Path, error: &object_store::Error) -> anyhow::Error {
-        anyhow!("cannot {doing} s3://{}/{key}: {}", self.name, innermost(error))
+    fn failed(&self, action: &str, key: &Path, error: &object_store::Error) -> anyhow::Error {
+        anyhow!("cannot {action} s3://{}/{key}: {}", self.name, innermost(error))
     }
 
     /// The objects whose keys have no further `/` after the prefix.
@@ -239,7 +241,7 @@ impl Bucket {
         names.map_err(move |error| bucket.failed("list", &bucket.prefix, &error)).boxed()
     }
 
-    /// The parts of keys between the prefix and a further `/`.
+    /// The names of the "folders" directly below the prefix: the parts of keys between the prefix and the next `/`.
     ///
     /// # Errors
     ///
@@ -248,10 +250,13 @@ impl Bucket {
         Ok(self.level().await?.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
+    /// Lists the objects and the common prefixes directly below the prefix.
     async fn level(&self) -> anyhow::Result<ListResult> {
         match patiently(Awaited::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
             Ok(listed) => Ok(listed),
             Err(error) => {
+                // If the store has not answered at all, missing credentials may be the cause, which deserves its own
+                // advice.
                 if refusal(&error).is_none()
                     && let Err(why) = self.store.credentials().get_credential().await
                 {
@@ -292,7 +297,7 @@ impl Bucket {
         }
     }
 
-    /// Shows others that a draft is being written, and its upload, if that has begun.
+    /// Writes the marker of a draft. It shows other hosts that the draft is being written, and names its `upload`.
     ///
     /// # Errors
     ///
@@ -301,7 +306,8 @@ impl Bucket {
         self.put(&self.key(draft), serde_json::to_vec(upload)?.into()).await
     }
 
-    /// Uploads a file of at most [`PART_BYTES`] with one request. The store checks it: its SHA-256 is signed with the request.
+    /// Uploads a file of at most [`PART_BYTES`] with one request. The store checks it: its SHA-256 is signed with the
+    /// request.
     ///
     /// # Errors
     ///
@@ -315,8 +321,11 @@ impl Bucket {
         self.put(&self.key(name), content.into()).await
     }
 
-    /// Writes an object, and finds out whether the bucket demands checksums. With Object Lock it refuses an object without one,
-    /// and servers have different words for that.
+    /// Writes an object, and finds out whether the bucket demands checksums.
+    ///
+    /// A bucket with Object Lock refuses an object without a checksum, and servers word that error differently. So
+    /// after any permanent HTTP 400, the write is tried once more with a checksum. If that succeeds, all later uploads
+    /// have one.
     async fn put(&self, key: &Path, content: PutPayload) -> anyhow::Result<()> {
         let has_checksum = self.checksummed.get().is_some();
         let put = || {
@@ -325,11 +334,10 @@ impl Bucket {
             let content = content.clone();
             signed_aside(async move { store.put(&key, content).await })
         };
-        let put = patiently(self.outage, put).await;
-        let Err(error) = put else { return Ok(()) };
-        let is_bad =
+        let Err(error) = patiently(self.outage, put).await else { return Ok(()) };
+        let is_bad_request =
             refusal(&error).is_some_and(|refused| refused.status == StatusCode::BAD_REQUEST && !refused.may_pass);
-        if is_bad && !has_checksum {
+        if is_bad_request && !has_checksum {
             let store = AmazonS3Builder::clone(&self.builder).with_checksum_algorithm(Checksum::SHA256).build()?;
             let put = patiently(self.outage, || store.put(key, content.clone())).await;
             let first = innermost(&error).to_string();
@@ -350,30 +358,30 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn discard(&self, draft: &str) -> anyhow::Result<()> {
         let key = self.key(draft);
-        let found = match patiently(Awaited::Throttling, || self.store.get(&key)).await {
+        let marker = match patiently(Awaited::Throttling, || self.store.get(&key)).await {
             // Amazon refuses to say that an object is missing if the credentials may only list some prefixes.
             Err(error) if is_missing(&error) || status(&error) == Some(StatusCode::FORBIDDEN) => return Ok(()),
             Err(error) => return Err(self.failed("read", &key, &error)),
-            Ok(found) if found.meta.size > UPLOAD_BYTES_MAX => Bytes::new(),
-            Ok(found) => found.bytes().await.map_err(|e| self.failed("read", &key, &e))?,
+            Ok(response) if response.meta.size > UPLOAD_BYTES_MAX => Bytes::new(),
+            Ok(response) => response.bytes().await.map_err(|e| self.failed("read", &key, &e))?,
         };
-        let upload: Upload = serde_json::from_slice(&found).unwrap_or_default();
-        if let (Ok(target), false) = (Path::parse(&upload.key), upload.id.is_empty()) {
-            match patiently(Awaited::Throttling, || self.store.abort_multipart(&target, &upload.id)).await {
-                // It is complete, or was aborted. Servers refuse this with different errors.
-                Err(error)
-                    if !refusal(&error)
-                        .is_some_and(|refused| refused.status.is_client_error() && !refused.may_pass) =>
-                {
-                    return Err(self.failed("abort the upload of", &target, &error));
-                }
-                _ => {}
+        let upload: Upload = serde_json::from_slice(&marker).unwrap_or_default();
+        if let Ok(target) = Path::parse(&upload.key)
+            && !upload.id.is_empty()
+            && let Err(error) = patiently(Awaited::Throttling, || self.store.abort_multipart(&target, &upload.id)).await
+        {
+            // Servers refuse to abort an upload that is complete or already aborted, each with another client error.
+            let has_ended =
+                refusal(&error).is_some_and(|refused| refused.status.is_client_error() && !refused.may_pass);
+            if !has_ended {
+                return Err(self.failed("abort the upload of", &target, &error));
             }
         }
         self.remove(draft).await
     }
 
-    /// Begins an upload in parts. Its draft must be [marked](Self::mark) first, which shows whether the parts need checksums.
+    /// Begins a multipart upload. Write the draft's [marker](Self::mark) first: that write finds out whether the bucket
+    /// demands checksums.
     ///
     /// # Errors
     ///
@@ -385,25 +393,25 @@ impl Bucket {
         Ok(Upload { key: key.into(), id })
     }
 
-    /// Uploads a file, and checks that the store has all of it. The store checks each part: its SHA-256 is signed with the
-    /// request. `sent` is called with the size of each part.
+    /// Uploads a file, and checks that the store has all of it. The store checks each part: its SHA-256 is signed with
+    /// the request. `on_part_sent` is called with the size of each part.
     ///
     /// # Errors
     ///
     /// If the file cannot be read, or the store refuses it or cannot be reached.
-    pub async fn send(&self, upload: &Upload, file: File, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
+    pub async fn send(&self, upload: &Upload, file: File, on_part_sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
         let bytes = file.metadata()?.len();
         let file = Arc::new(file);
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
         let send = |number: u64| {
             let file = file.clone();
             async move {
-                let at = number * part_bytes;
-                let part = spawn_blocking(move || read_part(&file, at, part_bytes.min(bytes - at))).await??;
+                let offset = number * part_bytes;
+                let part = spawn_blocking(move || read_part(&file, offset, part_bytes.min(bytes - offset))).await??;
                 let size = part.len() as u64;
                 let number = usize::try_from(number)?;
                 let part = self.send_part(upload, number, part).await?;
-                sent(size);
+                on_part_sent(size);
                 anyhow::Ok(part)
             }
         };
@@ -412,7 +420,7 @@ impl Bucket {
         self.complete(upload, parts, bytes).await
     }
 
-    /// Sends one part of an upload. They count from 0.
+    /// Sends one part of a multipart upload. Parts are numbered from 0.
     pub(crate) async fn send_part(&self, upload: &Upload, number: usize, part: Vec<u8>) -> anyhow::Result<PartId> {
         let key = &Path::parse(&upload.key)?;
         let part = PutPayload::from(part);
@@ -426,7 +434,8 @@ impl Bucket {
         patiently(self.outage, put).await.map_err(|error| self.failed("write", key, &error))
     }
 
-    /// Ends an upload, and checks that the store has so many bytes.
+    /// Completes a multipart upload, and checks that the object has the size `bytes`. Removes an object of another
+    /// size.
     pub(crate) async fn complete(&self, upload: &Upload, parts: Vec<PartId>, bytes: u64) -> anyhow::Result<()> {
         let key = &Path::parse(&upload.key)?;
         let failed = |error| self.failed("write", key, &error);
@@ -456,9 +465,9 @@ impl Bucket {
         let bucket = self.clone();
         let key = self.key(name);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range)));
-        let found = patiently(self.outage, || self.store.get_opts(&key, options.clone())).await;
-        match found {
-            Ok(found) => Ok(Some(found.into_stream().map_err(move |e| bucket.failed("read", &key, &e)).boxed())),
+        let response = patiently(self.outage, || self.store.get_opts(&key, options.clone())).await;
+        match response {
+            Ok(response) => Ok(Some(response.into_stream().map_err(move |e| bucket.failed("read", &key, &e)).boxed())),
             Err(error) if is_missing(&error) => Ok(None),
             Err(error) => Err(self.failed("read", &key, &error)),
         }
@@ -484,7 +493,7 @@ impl Bucket {
     }
 }
 
-/// Shows the URL. The store's settings have the credentials.
+/// Shows only the URL, because the client's settings contain the credentials.
 impl fmt::Debug for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "s3://{}/{}", self.name, self.prefix)
@@ -504,8 +513,9 @@ fn environment() -> AmazonS3Builder {
     )
 }
 
-/// Polls a request for the first time on a thread for blocking work. That signs it, and hashing a part would keep an I/O thread
-/// from consensus for tens of milliseconds.
+/// Runs a request, and polls it for the first time on a thread for blocking work. The first poll signs the request,
+/// which hashes its body. For a part that takes tens of milliseconds, too long for an I/O thread that also carries
+/// Raft's messages.
 async fn signed_aside<T: Send + 'static>(
     request: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> object_store::Result<T> {
@@ -532,7 +542,8 @@ fn check_texts(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks what `object_store` would only find out with a request, or not say clearly.
+/// Checks the endpoint, and that there are credentials for it. `object_store` would report these mistakes only after a
+/// request, or with an unclear message.
 fn check_server(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     let value = |key| builder.get_config_value(&key).filter(|value| !value.is_empty());
     // The forms that `object_store` accepts.
@@ -551,14 +562,14 @@ fn check_server(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     );
     ensure!(reqwest::Url::parse(&server).is_ok(), "needs an AWS_ENDPOINT_URL of the form https://HOST:PORT");
     // Only Amazon's servers accept the credentials of an instance's role, which are asked for if there are no others.
-    let others = [
+    let credential_keys = [
         AmazonS3ConfigKey::AccessKeyId,
         AmazonS3ConfigKey::SecretAccessKey,
         AmazonS3ConfigKey::WebIdentityTokenFile,
         AmazonS3ConfigKey::ContainerCredentialsFullUri,
     ];
     let has_credentials =
-        is_true(AmazonS3ConfigKey::SkipSignature) || others.into_iter().any(|key| value(key).is_some());
+        is_true(AmazonS3ConfigKey::SkipSignature) || credential_keys.into_iter().any(|key| value(key).is_some());
     ensure!(
         has_credentials || server.contains(".amazonaws.com"),
         "needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment"
@@ -581,18 +592,20 @@ fn read_part(file: &File, at: u64, bytes: u64) -> io::Result<Vec<u8>> {
     Ok(part)
 }
 
-/// An object that is being read, part by part.
+/// An object that is being read, with one request for each part of [`PART_BYTES`].
 #[derive(Clone, Debug)]
 pub struct Object {
     bucket: Bucket,
     key: Path,
-    /// Changes if the object is replaced.
+    /// The ETag from the first response. Later requests demand it, so they fail if the object was replaced meanwhile.
     tag: Option<String>,
+    /// The size of the object. Until the first response tells it, this is the size of one part.
     bytes: u64,
-    /// How much was fetched.
+    /// The offset at which the next request begins.
     read: u64,
-    /// Nothing is fetched from here on.
+    /// The offset at which reading ends, if that is before the object's end.
     end: u64,
+    /// The bytes that were fetched, and not yet returned.
     part: Bytes,
 }
 
@@ -607,13 +620,13 @@ impl Object {
         Self { read: start, end: start.saturating_add(bytes), part: Bytes::new(), ..self.clone() }
     }
 
-    /// Passes over this many bytes.
+    /// Skips this many bytes, without fetching them.
     pub fn skip(&mut self, bytes: u64) {
-        let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
-        self.read = self.read.saturating_add(bytes - here.len() as u64);
+        let buffered = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        self.read = self.read.saturating_add(bytes - buffered.len() as u64);
     }
 
-    /// The next bytes, at most `max`; none at the end.
+    /// The next bytes, at most `max`. They are empty at the end.
     ///
     /// # Errors
     ///
@@ -625,19 +638,21 @@ impl Object {
         Ok(self.part.split_to(max.min(self.part.len())))
     }
 
-    async fn fetch(&mut self, awaited: Awaited) -> anyhow::Result<()> {
+    async fn fetch(&mut self, policy: Awaited) -> anyhow::Result<()> {
         let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());
         let store = &self.bucket.store;
         let key = &self.key;
         let options = &options;
         let get = || async move {
-            let found = store.get_opts(key, options.clone()).await?;
-            Ok((found.meta.clone(), found.bytes().await?))
+            let response = store.get_opts(key, options.clone()).await?;
+            Ok((response.meta.clone(), response.bytes().await?))
         };
-        let (meta, part) = patiently(awaited, get).await.map_err(|error| self.bucket.failed("read", key, &error))?;
+        let (meta, part) = patiently(policy, get).await.map_err(|error| self.bucket.failed("read", key, &error))?;
         ensure!(!part.is_empty(), "s3://{}/{} ends after {} bytes", self.bucket.name, self.key, self.read);
-        (self.tag, self.bytes, self.read) = (meta.e_tag, meta.size, self.read + part.len() as u64);
+        self.tag = meta.e_tag;
+        self.bytes = meta.size;
+        self.read += part.len() as u64;
         self.part = part;
         Ok(())
     }

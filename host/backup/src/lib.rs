@@ -1,5 +1,15 @@
-//! Where backups are: in a folder, or in a bucket of S3-compatible object storage, under the same names. A file gets its name
-//! there only when it is complete. Scheduled backups have most of their data in [`shared`] files.
+//! The object store: where backups, archived logs and uploaded files are kept.
+//!
+//! A [`Location`] is a folder, or a bucket of S3-compatible storage. Both hold files under the same names. A file is
+//! written as a [`Draft`], and gets its final name only when it is complete, so a reader never sees half of one.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `bucket` | the requests to an S3 bucket |
+//! | `retry`, `errors` | which failed requests are retried, and the errors that a bucket answers with |
+//! | [`names`] | the names of the files of backups |
+//! | [`shared`] | scheduled backups, which share most of their data |
+//! | [`streams`] | uploads and downloads that pass through a host without touching its disk |
 
 #![forbid(unsafe_code)]
 
@@ -43,20 +53,22 @@ pub use self::{
 
 /// How much of a file a [`Reader`] gets at a time, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// Minimum time between two writes of a draft's object. Some stores allow only one write a second to a key.
+/// Minimum time between two writes of a draft's marker. Some stores allow only one write a second to a key.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long again.
+/// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long
+/// again.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum number of threads that wait for folders. One whose server does not answer keeps them, also after their callers have left.
+/// Maximum number of threads that do I/O in folders. A folder on a file server that does not answer blocks its threads,
+/// even after their callers have given up, so without this limit it could take all threads for blocking work.
 const THREADS_MAX: usize = 32;
 
-/// Takes a step in a folder, on a thread that may block.
+/// Runs file system calls on a thread that may block. The wait is registered, so that a folder that hangs is reported.
 async fn in_folder<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
-    let thread = THREADS.acquire().await?;
+    let permit = THREADS.acquire().await?;
     let watched = move || {
-        let _held = (thread, overdue::begin(Work::Backups));
+        let _held = (permit, overdue::begin(Work::Backups));
         step()
     };
     Ok(spawn_blocking(watched).await?)
@@ -68,7 +80,7 @@ async fn at_path<T: Send + 'static>(path: &Path, step: fn(PathBuf) -> T) -> anyh
     in_folder(move || step(path)).await
 }
 
-/// A place for backups.
+/// A place that holds files: backups, archived logs or uploads.
 #[derive(Clone, Debug)]
 pub enum Location {
     /// A folder.
@@ -106,8 +118,8 @@ impl Location {
         url(place)?.map_or(Ok(()), |rest| bucket::parse(rest).map(drop))
     }
 
-    /// A folder, or a bucket if `place` is a URL such as `s3://BUCKET/PREFIX`. The environment has the bucket's credentials,
-    /// region and server, in the variables that AWS's programs use.
+    /// A folder, or a bucket if `place` is a URL such as `s3://BUCKET/PREFIX`. The environment has the bucket's
+    /// credentials, region and server, in the variables that AWS's programs use.
     ///
     /// # Errors
     ///
@@ -152,11 +164,12 @@ impl Location {
         }
     }
 
-    /// The location that this one is within.
+    /// The location that contains this one.
     #[must_use]
     pub fn outer(&self) -> Self {
         match self {
-            // By its name if it has one, because it may be a link to another disk.
+            // The last name is removed from the path if there is one. The folder may be a symbolic link to another
+            // disk, and `..` would then lead to the parent of the link's target.
             Self::Folder(folder) => {
                 Self::Folder(folder.file_name().and(folder.parent()).map_or_else(|| folder.join(".."), Path::to_owned))
             }
@@ -200,7 +213,8 @@ impl Location {
         self.inner_where(Path::is_dir).await
     }
 
-    /// The same, with those that cannot be reached now, such as a link to a disk that is not mounted.
+    /// Like [`Self::inner`], but includes entries that cannot be examined now, such as a link to a disk that is not
+    /// mounted.
     ///
     /// # Errors
     ///
@@ -223,7 +237,8 @@ impl Location {
         in_folder(list).await?
     }
 
-    /// The files whose names sort after `name`, in a location that has no others within it. It may be missing.
+    /// The files whose names sort after `name`. The location must have no others within it. A missing location is
+    /// empty.
     ///
     /// # Errors
     ///
@@ -236,7 +251,7 @@ impl Location {
         }
     }
 
-    /// Removes a file. It may be missing.
+    /// Removes a file. Succeeds if the file is missing.
     ///
     /// # Errors
     ///
@@ -266,26 +281,29 @@ impl Location {
         }
     }
 
-    /// Begins to write a file, which others see under the name `draft` until it is complete. For a bucket, it is written to
-    /// the disk of the folder `scratch` first, and leaves `left` bytes there free.
+    /// Begins to write a file, which others see under the name `draft` until it is complete.
+    ///
+    /// A file for a bucket is first written to a temporary file in `scratch`. Writing fails if it would leave less than
+    /// `reserve_bytes` free on that disk.
     ///
     /// # Errors
     ///
     /// If the location or the folder cannot be written.
-    pub async fn begin(&self, draft: &str, scratch: (&Path, u64)) -> anyhow::Result<Draft> {
-        let draft = self.begin_unseen(draft, scratch).await?;
+    pub async fn begin(&self, draft: &str, scratch: &Path, reserve_bytes: u64) -> anyhow::Result<Draft> {
+        let draft = self.begin_unseen(draft, scratch, reserve_bytes).await?;
         if matches!(self, Self::Bucket(_)) {
             draft.refresh().await?;
         }
         Ok(draft)
     }
 
-    /// Like [`Location::begin`], for a file that others need not wait for. In a bucket, a small one then takes one request.
+    /// Like [`Location::begin`], for a file that other hosts need not wait for. In a bucket, no marker announces the
+    /// draft, so a small file takes only one request.
     ///
     /// # Errors
     ///
     /// If the location or the folder cannot be written.
-    pub async fn begin_unseen(&self, draft: &str, (scratch, left): (&Path, u64)) -> anyhow::Result<Draft> {
+    pub async fn begin_unseen(&self, draft: &str, scratch: &Path, reserve_bytes: u64) -> anyhow::Result<Draft> {
         let (file, reserve) = match self {
             Self::Folder(folder) => {
                 let path = folder.join(draft);
@@ -303,7 +321,7 @@ impl Location {
                 let folder = scratch.to_owned();
                 let file = spawn_blocking(move || tempfile::tempfile_in(folder)).await?;
                 let file = file.with_context(|| format!("cannot write a file in {}", scratch.display()))?;
-                (file, Some((scratch.to_owned(), left)))
+                (file, Some((scratch.to_owned(), reserve_bytes)))
             }
         };
         Ok(Draft {
@@ -369,20 +387,22 @@ async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Liste
 pub struct Draft {
     location: Location,
     name: String,
-    /// Shared with a step that hangs, because closing it would hang too.
+    /// Blocking calls hold a clone. If such a call hangs, dropping the draft does not close the file, which would hang
+    /// too.
     file: Arc<File>,
     /// A folder on the file's disk, and the free space that must remain there.
     reserve: Option<(PathBuf, u64)>,
-    /// Locked while it is being written to a bucket.
+    /// The state of the draft's marker in a bucket. The lock is held while the marker is written.
     shown: Mutex<Shown>,
 }
 
-/// What others see of a draft in a bucket.
+/// The state of a draft's marker: the object that tells other hosts that the draft is being written to a bucket.
 #[derive(Debug)]
 enum Shown {
     NotYet,
-    /// Its upload, and when that was last written.
+    /// The upload that the marker names, and when the marker was last written.
     As(Upload, Instant),
+    /// The file is complete, so the marker must not be written again.
     NoLonger,
 }
 
@@ -392,7 +412,7 @@ impl Draft {
         &self.file
     }
 
-    /// What was written, from its beginning.
+    /// A handle for reading what was written, positioned at the beginning.
     ///
     /// # Errors
     ///
@@ -409,17 +429,17 @@ impl Draft {
     ///
     /// If too little disk space would remain.
     fn check_space(&self, bytes: usize) -> io::Result<()> {
-        let Some((folder, left)) = &self.reserve else { return Ok(()) };
+        let Some((folder, reserve)) = &self.reserve else { return Ok(()) };
         let free = free_bytes(folder)?;
-        let needed = left.saturating_add(bytes as u64);
+        let needed = reserve.saturating_add(bytes as u64);
         if free >= needed {
             return Ok(());
         }
         let free = free >> 20;
-        let left = left >> 20;
-        let why =
-            format!("{} has {free} MiB of free disk space, of which {left} MiB must remain free", folder.display());
-        Err(io::Error::new(io::ErrorKind::StorageFull, why))
+        let reserve = reserve >> 20;
+        let message =
+            format!("{} has {free} MiB of free disk space, of which {reserve} MiB must remain free", folder.display());
+        Err(io::Error::new(io::ErrorKind::StorageFull, message))
     }
 
     /// Shows others that the file is still being written, by a new time of modification.
@@ -437,36 +457,39 @@ impl Draft {
         }
     }
 
-    /// Writes the draft's object in a bucket, with the upload that has `begun`, or the same as before.
-    async fn show(&self, bucket: &Bucket, begun: Option<Upload>) -> anyhow::Result<()> {
-        let mut shown = self.shown.lock().await;
-        let before = match &*shown {
+    /// Writes the draft's marker in a bucket. It names `new_upload`, or else the same upload as before.
+    async fn show(&self, bucket: &Bucket, new_upload: Option<Upload>) -> anyhow::Result<()> {
+        let mut marker = self.shown.lock().await;
+        let previous_upload = match &*marker {
+            // An earlier process may have left a marker with this name. Its upload is aborted before it is overwritten.
             Shown::NotYet => bucket.discard(&self.name).await.map(|()| Upload::default())?,
-            Shown::As(upload, at) => {
-                sleep_until(*at + MARK_INTERVAL).await;
+            Shown::As(upload, written_at) => {
+                sleep_until(*written_at + MARK_INTERVAL).await;
                 upload.clone()
             }
             Shown::NoLonger => return Ok(()),
         };
-        let upload = begun.unwrap_or(before);
-        let marked = bucket.mark(&self.name, &upload).await;
-        *shown = Shown::As(upload, Instant::now());
-        marked
+        let upload = new_upload.unwrap_or(previous_upload);
+        let result = bucket.mark(&self.name, &upload).await;
+        *marker = Shown::As(upload, Instant::now());
+        result
     }
 
-    /// Makes the file durable, and gives it its name, at which it replaces another one. `sent` is called with the number of
-    /// bytes of each part that was sent to a bucket.
+    /// Makes the file durable, and gives it its final name, replacing any file with that name. `on_part_sent` is called
+    /// with the size of each part that was sent to a bucket.
     ///
     /// # Errors
     ///
     /// If the location cannot be written.
-    pub async fn finish(&self, name: &str, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
+    pub async fn finish(&self, name: &str, on_part_sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
         let file = self.file.clone();
         let draft = &self.name;
         let bucket = match &self.location {
             Location::Bucket(bucket) => bucket,
             Location::Folder(folder) => {
-                let (folder, from, to) = (folder.clone(), folder.join(draft), folder.join(name));
+                let from = folder.join(draft);
+                let to = folder.join(name);
+                let folder = folder.clone();
                 let finish = move || {
                     file.sync_all()?;
                     fs::rename(from, &to).with_context(|| format!("cannot write {}", to.display()))?;
@@ -480,7 +503,7 @@ impl Draft {
         let file = file.try_clone()?;
         if bytes <= PART_BYTES {
             bucket.send_whole(name, file).await?;
-            sent(bytes);
+            on_part_sent(bytes);
         } else {
             if matches!(*self.shown.lock().await, Shown::NotYet) {
                 self.show(bucket, None).await?;
@@ -488,10 +511,10 @@ impl Draft {
             let upload = bucket.begin(name).await?;
             // If this process ends now, the next one finds the upload there, and aborts it.
             self.show(bucket, Some(upload.clone())).await?;
-            bucket.send(&upload, file, sent).await?;
+            bucket.send(&upload, file, on_part_sent).await?;
         }
-        let shown = std::mem::replace(&mut *self.shown.lock().await, Shown::NoLonger);
-        match shown {
+        let marker = std::mem::replace(&mut *self.shown.lock().await, Shown::NoLonger);
+        match marker {
             Shown::As(..) => bucket.remove(draft).await,
             Shown::NotYet | Shown::NoLonger => Ok(()),
         }
@@ -521,7 +544,7 @@ impl Write for &Draft {
     }
 }
 
-/// The content of a file, from its beginning to its end. A clone is read by itself.
+/// The content of a file, read from its beginning to its end. A clone has its own position.
 #[derive(Clone, Debug)]
 pub struct Content {
     /// Size of the file.
@@ -534,13 +557,13 @@ enum Source {
     /// A file, and the offsets that are left to read.
     File(Arc<File>, Range<u64>),
     Object(Object),
-    /// The offsets that are left to read, and the first of their bytes.
+    /// The offsets that are left to read, and the first of those bytes, which were computed already.
     Computed(Arc<dyn Computed>, Range<u64>, Bytes),
 }
 
 /// The content of a file that is put together from others.
 trait Computed: fmt::Debug + Send + Sync {
-    /// Some bytes from this offset on; none at the end.
+    /// Some bytes from this offset on. They are empty at the end.
     fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>>;
 }
 
@@ -549,35 +572,36 @@ impl Content {
         Self { bytes, source: Source::Computed(from, 0..bytes, Bytes::new()) }
     }
 
-    /// The next bytes, at most `max`; none at the end.
+    /// The next bytes, at most `max`. They are empty at the end.
     ///
     /// # Errors
     ///
     /// If the file cannot be read.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
         match &mut self.source {
-            Source::File(file, left) => {
+            Source::File(file, remaining) => {
                 let file = file.clone();
-                let at = left.start;
-                let wanted = usize::try_from(left.end.saturating_sub(at)).map_or(max, |left| left.min(max));
+                let offset = remaining.start;
+                let wanted =
+                    usize::try_from(remaining.end.saturating_sub(offset)).map_or(max, |remaining| remaining.min(max));
                 let read = move || {
                     let mut part = vec![0; wanted];
-                    let read = file.read_at(&mut part, at)?;
+                    let read = file.read_at(&mut part, offset)?;
                     part.truncate(read);
                     io::Result::Ok(part)
                 };
                 let part = in_folder(read).await??;
-                left.start += part.len() as u64;
+                remaining.start += part.len() as u64;
                 Ok(part.into())
             }
             Source::Object(object) => object.next(max).await,
-            Source::Computed(from, left, ready) => {
-                if ready.is_empty() && left.start < left.end {
-                    *ready = from.at(left.start).await?;
-                    ready.truncate(usize::try_from(left.end - left.start).unwrap_or(usize::MAX));
+            Source::Computed(virtual_file, remaining, buffered) => {
+                if buffered.is_empty() && remaining.start < remaining.end {
+                    *buffered = virtual_file.at(remaining.start).await?;
+                    buffered.truncate(usize::try_from(remaining.end - remaining.start).unwrap_or(usize::MAX));
                 }
-                let part = ready.split_to(max.min(ready.len()));
-                left.start += part.len() as u64;
+                let part = buffered.split_to(max.min(buffered.len()));
+                remaining.start += part.len() as u64;
                 Ok(part)
             }
         }
@@ -613,12 +637,15 @@ impl Content {
         Self { bytes, source }
     }
 
-    /// Passes over this many bytes of a whole file.
+    /// Skips this many bytes. Only for the content of a whole file, not for a section.
     fn skip(&mut self, bytes: u64) {
         match &mut self.source {
-            Source::File(_, left) => left.start = left.start.saturating_add(bytes),
+            Source::File(_, remaining) => remaining.start = remaining.start.saturating_add(bytes),
             Source::Object(object) => object.skip(bytes),
-            Source::Computed(_, left, ready) => (left.start, *ready) = (left.start.saturating_add(bytes), Bytes::new()),
+            Source::Computed(_, remaining, buffered) => {
+                remaining.start = remaining.start.saturating_add(bytes);
+                *buffered = Bytes::new();
+            }
         }
     }
 
@@ -643,7 +670,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// The next bytes, which remain to be read; none at the end.
+    /// The next bytes, without consuming them. They are empty at the end.
     ///
     /// # Errors
     ///
@@ -651,7 +678,7 @@ impl Reader {
     pub fn peek(&mut self) -> io::Result<&[u8]> {
         if self.part.is_empty() {
             let next = self.runtime.block_on(self.content.next(READ_BYTES));
-            // By this kind, readers tell a failure of the location from a damaged file.
+            // Callers tell a failure of the location from a damaged file by this kind of error.
             self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
         }
         Ok(&self.part)
@@ -677,8 +704,8 @@ impl Read for Reader {
 impl Seek for Reader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let SeekFrom::Current(bytes @ 0..) = to else { return Err(io::ErrorKind::Unsupported.into()) };
-        let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
-        let rest = bytes - here.len() as i64;
+        let buffered = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        let rest = bytes - buffered.len() as i64;
         if rest > 0 {
             self.content.skip(rest.unsigned_abs());
         }

@@ -62,7 +62,7 @@ pub fn packs_in(location: &Location, origin: &str) -> Location {
     location.within(&format!("chunks-{origin}"))
 }
 
-/// A segment's use of a module.
+/// Records that a segment of the log names a module. It is stored as the name of a file.
 #[derive(Clone, Debug)]
 pub struct Use {
     /// See [`Kept::origin`].
@@ -96,7 +96,8 @@ pub struct Recorded {
     pub index: Index,
     /// When it was written, in microseconds since the Unix epoch.
     pub time_us: u64,
-    /// Since when the cluster has had its templates, settings, default limits, webhooks and projects; 0 in its first file.
+    /// Since when the cluster has had its templates, settings, default limits, webhooks and projects; 0 in its first
+    /// file.
     pub since_us: u64,
 }
 
@@ -111,8 +112,8 @@ impl Recorded {
         let (cluster, numbers) = name.strip_suffix(".records")?.split_once('-')?;
         let cluster = cluster.to_owned();
         let mut numbers = numbers.split('-').map(|number| number.parse().ok());
-        let found = Self { cluster, index: numbers.next()??, time_us: numbers.next()??, since_us: numbers.next()?? };
-        (found.name() == name).then_some(found)
+        let file = Self { cluster, index: numbers.next()??, time_us: numbers.next()??, since_us: numbers.next()?? };
+        (file.name() == name).then_some(file)
     }
 
     /// The files of one cluster, the oldest first.
@@ -129,8 +130,8 @@ impl Recorded {
 pub struct Kept {
     /// When it was begun.
     pub taken: SystemTime,
-    /// Distinguishes the machine from earlier ones with its name, and from those of other clusters: the beginning of the
-    /// cluster's id, and the group.
+    /// Distinguishes the machine from earlier ones with its name, and from those of other clusters: the beginning of
+    /// the cluster's id, and the group.
     pub origin: String,
     /// Its newest entry.
     pub index: Index,
@@ -150,8 +151,8 @@ impl Kept {
         let (taken, origin) = rest.rsplit_once('-')?;
         let (day, time) = taken.split_once('T')?;
         let taken = humantime::parse_rfc3339(&format!("{day}T{}", time.replace('-', ":"))).ok()?;
-        let kept = Self { taken, origin: origin.to_owned(), index: index.parse().ok()? };
-        (kept.index <= INDEX_MAX && kept.name() == name).then_some(kept)
+        let backup = Self { taken, origin: origin.to_owned(), index: index.parse().ok()? };
+        (backup.index <= INDEX_MAX && backup.name() == name).then_some(backup)
     }
 }
 
@@ -181,12 +182,12 @@ impl Archived {
     /// The segment with this name; `None` for other files.
     pub fn named(name: &str) -> Option<Self> {
         let mut numbers = name.strip_suffix(".segment")?.split('-').map(|number| number.parse().ok());
-        let found = Self { last: numbers.next()??, first: numbers.next()??, time_us: numbers.next()?? };
-        (found.first <= found.last && found.last <= INDEX_MAX && found.name() == name).then_some(found)
+        let segment = Self { last: numbers.next()??, first: numbers.next()??, time_us: numbers.next()?? };
+        (segment.first <= segment.last && segment.last <= INDEX_MAX && segment.name() == name).then_some(segment)
     }
 }
 
-/// The newest entry to which sorted segments lead without a gap, from the state at the index `from`.
+/// The last index that can be reached from the state at index `from` by replaying the sorted `segments` without a gap.
 pub fn end_of(segments: &[Archived], from: Index) -> Index {
     segments.iter().fold(from, |end, segment| if segment.first <= end + 1 { end.max(segment.last) } else { end })
 }

@@ -1,4 +1,5 @@
-//! Repeats the requests to an object store that may succeed later. Each attempt is signed again, with current credentials.
+//! The retry policy for requests to a bucket: exponential backoff with jitter. Each attempt is signed again, with
+//! current credentials.
 
 use std::{
     io::{self, Write as _},
@@ -10,43 +11,53 @@ use tracing::subscriber::NoSubscriber;
 
 use super::refused::{innermost, refusal};
 
-/// How long a request is repeated. Other hosts take a draft for abandoned after twice this time.
+/// How long a request is retried. Other hosts consider a draft abandoned after twice this time.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// How long a request is retried while a user waits for it.
 const SHORT_PATIENCE: Duration = Duration::from_secs(3);
-/// The first pause, which doubles up to the longest. Each is shortened at random, so that hosts do not try at the same moment.
+/// The first pause, which doubles up to the longest. Each is shortened at random, so that hosts do not try at the same
+/// moment.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Shorter pauses are not reported.
 const PAUSE_REPORTED_MIN: Duration = Duration::from_secs(3);
 
-/// The failures after which a request is repeated.
+/// Which failures of a request are retried. Every policy retries the store's transient errors, and none retries its
+/// permanent ones. They differ in what happens if the store does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaited {
-    /// The store asks for patience. If it cannot be reached, its address may be wrong, and people want to know at once.
+    /// Fails at once if the store cannot be reached: its address may be wrong, and people want to know that
+    /// immediately.
     Throttling,
-    /// Also if it cannot be reached: it has answered before, and giving up would lose a transfer.
+    /// Also retries if the store cannot be reached: it has answered before, and giving up would lose a transfer.
     AnyOutage,
-    /// The same, for a few seconds: a user waits.
+    /// Like [`Self::AnyOutage`], but only for a few seconds, because a user waits.
     ShortOutage,
 }
 
-/// Makes a request until it succeeds, fails for another reason than `awaited`, or has taken minutes.
-pub async fn patiently<T, F>(awaited: Awaited, request: impl Fn() -> F) -> object_store::Result<T>
+/// Makes a request until it succeeds, fails in a way that `policy` does not retry, or the policy's time is up.
+pub async fn patiently<T, F>(policy: Awaited, request: impl Fn() -> F) -> object_store::Result<T>
 where
     F: Future<Output = object_store::Result<T>>,
 {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut pause = PAUSE_FIRST;
-    let patience = if awaited == Awaited::ShortOutage { SHORT_PATIENCE } else { PATIENCE };
+    let timeout = if policy == Awaited::ShortOutage { SHORT_PATIENCE } else { PATIENCE };
     loop {
         let error = match request().await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        let may_pass = refusal(&error).map_or(awaited != Awaited::Throttling, |refused| refused.may_pass);
-        let Some(left) = patience.checked_sub(begun.elapsed()).filter(|_| may_pass) else { return Err(error) };
+        let is_retryable = match refusal(&error) {
+            Some(response) => response.may_pass,
+            None => policy != Awaited::Throttling,
+        };
+        let Some(remaining) = timeout.checked_sub(started_at.elapsed()) else { return Err(error) };
+        if !is_retryable {
+            return Err(error);
+        }
         if pause >= PAUSE_REPORTED_MIN {
-            report(&innermost(&error).to_string(), left);
+            report(&innermost(&error).to_string(), remaining);
         }
         tokio::time::sleep(rand::random_range(pause / 2..=pause)).await;
         pause = PAUSE_MAX.min(pause * 2);
@@ -56,12 +67,12 @@ where
 /// Whether this process is a command that shows no progress.
 static IS_QUIET: AtomicBool = AtomicBool::new(false);
 
-/// Keeps a command's waiting off its stderr from now on.
+/// Stops reporting retries on stderr, for the rest of the process.
 pub fn wait_quietly() {
     IS_QUIET.store(true, Relaxed);
 }
 
-/// Says why nothing happens: in a host's log, or on the stderr of a command, which has none.
+/// Reports that a request is being retried: in a host's log, or on the stderr of a command, which has no log.
 fn report(why: &str, left: Duration) {
     let why = why.replace(char::is_control, " ");
     let left = left.as_secs();

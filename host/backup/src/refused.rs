@@ -1,5 +1,5 @@
-//! The refusals of an object store, as errors with its reason. The errors of the crate `object_store` would have the whole
-//! answer instead, which may repeat parts of the request, such as the token of a session.
+//! Turns the error responses of a bucket into errors that have only the code and the message. The errors of the crate
+//! `object_store` would contain the whole response, which may repeat parts of the request, such as a session token.
 
 use std::error::Error;
 
@@ -11,8 +11,8 @@ use object_store::{
     },
 };
 
-/// Codes of errors that pass, although their status does not say so: S3 gives up a slow request with 400, a conflicting one
-/// with 409, and the service for credentials throttles with 400.
+/// Codes of errors that are transient, although their HTTP status does not say so: S3 gives up a slow request with 400
+/// and a conflicting one with 409, and the service for credentials throttles with 400.
 const PASSING_CODES: [&str; 5] =
     ["RequestTimeout", "OperationAborted", "SlowDown", "Throttling", "ThrottlingException"];
 
@@ -28,9 +28,9 @@ pub struct Refused {
 }
 
 impl Refused {
-    fn new(status: StatusCode, answer: &str) -> Self {
+    fn new(status: StatusCode, body: &str) -> Self {
         let element = |name: &str| {
-            let (_, rest) = answer.split_once(&format!("<{name}>"))?;
+            let (_, rest) = body.split_once(&format!("<{name}>"))?;
             Some(rest.split_once("</")?.0)
         };
         let reason = match (element("Code"), element("Message")) {
@@ -38,16 +38,16 @@ impl Refused {
             (Some(code), None) => code.to_owned(),
             _ => format!("HTTP status {status}"),
         };
-        let may_pass = match status {
+        let is_transient = match status {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => true,
             StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE => false,
             _ => status.is_server_error() || element("Code").is_some_and(|code| PASSING_CODES.contains(&code)),
         };
-        Self { status, may_pass, reason }
+        Self { status, may_pass: is_transient, reason }
     }
 }
 
-/// Makes clients that give [`Refused`] errors. They use these connections, or else their own.
+/// Makes HTTP clients that fail with [`Refused`] errors. They wrap the given client, or else a new one.
 #[derive(Debug)]
 pub struct Connector(pub Option<reqwest::Client>);
 
@@ -72,12 +72,12 @@ impl HttpService for Client {
             return Ok(response);
         }
         let answer = response.into_body().bytes().await.unwrap_or_default();
-        // `object_store` does not repeat a request after an error of this kind: `patience.rs` decides that.
+        // `object_store` does not retry a request after an error of this kind: `retry.rs` decides that.
         Err(HttpError::new(HttpErrorKind::Unknown, Refused::new(status, &String::from_utf8_lossy(&answer))))
     }
 }
 
-/// The store's refusal of a request. `None` if it failed otherwise.
+/// The error response with which the store answered a request. `None` if the request failed without one.
 pub fn refusal(error: &object_store::Error) -> Option<&Refused> {
     innermost(error).downcast_ref()
 }

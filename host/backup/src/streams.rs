@@ -1,4 +1,4 @@
-//! Files that pass through a host, with one part in its memory and nothing on its own disk.
+//! Uploads and downloads that pass through a host, which keeps one part in memory and nothing on its own disk.
 
 use std::{
     fs::{self, File},
@@ -36,6 +36,7 @@ pub struct Writer {
 
 enum Target {
     Folder(Arc<Draft>),
+    /// The multipart upload, which begins with the first part, and the parts that were sent.
     Bucket(Bucket, Option<Upload>, Vec<PartId>),
 }
 
@@ -52,7 +53,7 @@ impl Writer {
                 at_path(folder, create_durably)
                     .await?
                     .with_context(|| format!("cannot create {}", folder.display()))?;
-                Target::Folder(Arc::new(location.begin_unseen(draft, (folder.as_path(), 0)).await?))
+                Target::Folder(Arc::new(location.begin_unseen(draft, folder, 0).await?))
             }
         };
         Ok(Self { name: name.to_owned(), draft: draft.to_owned(), bytes: 0, target })
@@ -68,20 +69,22 @@ impl Writer {
         match &mut self.target {
             Target::Folder(draft) => {
                 let file = draft.file.clone();
-                // One sync at the end would hold up those of a log on the same disk.
+                // Each part is synced. One large sync at the end would delay the syncs of a Raft log on the same disk.
                 in_folder(move || (&*file).write_all(&part).and_then(|()| file.sync_data())).await??;
             }
-            Target::Bucket(bucket, begun, parts) => {
-                let upload = match begun.take() {
+            Target::Bucket(bucket, current_upload, parts) => {
+                let upload = match current_upload.take() {
                     Some(upload) => upload,
                     None => {
+                        // The first marker finds out whether the bucket demands checksums. The second names the upload,
+                        // so that it can be aborted if this host dies.
                         bucket.mark(&self.draft, &Upload::default()).await?;
                         let upload = bucket.begin(&self.name).await?;
                         bucket.mark(&self.draft, &upload).await?;
                         upload
                     }
                 };
-                let sent = bucket.send_part(begun.insert(upload), parts.len(), part).await?;
+                let sent = bucket.send_part(current_upload.insert(upload), parts.len(), part).await?;
                 parts.push(sent);
             }
         }
@@ -94,6 +97,7 @@ impl Writer {
     ///
     /// If the location cannot be written.
     pub async fn finish(mut self, last: Vec<u8>) -> anyhow::Result<()> {
+        // A file of a single part needs no multipart upload.
         if let Target::Bucket(bucket, None, _) = &self.target {
             return bucket.send_bytes(&self.name, last).await;
         }
@@ -108,6 +112,7 @@ impl Writer {
     }
 }
 
+/// Creates a folder with its missing ancestors, and syncs the parent of each one that was created.
 fn create_durably(folder: PathBuf) -> io::Result<()> {
     let missing = folder.ancestors().take_while(|one| !one.exists()).count();
     fs::create_dir_all(&folder)?;
@@ -142,8 +147,9 @@ pub async fn read(location: &Location, name: &str, range: Range<u64>) -> anyhow:
     Ok(Some(stream::try_unfold(content, next).boxed()))
 }
 
-/// Asks for the rest of a range whenever its response breaks off, as long as that brings more. Stores close the connections of
-/// slow readers, and `object_store` resumes only a few times, within the first minutes.
+/// Streams the chunks of `first`, and requests the rest of `range` with `open` whenever the response breaks off. Fails
+/// if the new response breaks off before its first chunk. Stores close the connections of slow readers, and
+/// `object_store` itself resumes only a few times, within the first minutes.
 fn resumed<F>(first: Chunks, range: Range<u64>, open: impl Fn(Range<u64>) -> F + Send + Sync + 'static) -> Chunks
 where
     F: Future<Output = anyhow::Result<Option<Chunks>>> + Send + 'static,
@@ -161,7 +167,8 @@ where
     all.boxed()
 }
 
-/// The names in a location that has no others within it, with one page of them in memory. It may be missing.
+/// Streams the names of the files in a location, with one page of them in memory. The location must have no others
+/// within it. A missing location is empty.
 ///
 /// # Errors
 ///

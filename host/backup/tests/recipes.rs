@@ -42,7 +42,7 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
         (0..3).for_each(|_| data[rng.random_range(0..CHUNKS * CHUNK_BYTES)] ^= 1);
         whole = archive(&[("backup.json", b"{}"), ("machine.db", &data), ("kept-1.db", &data[..20 * CHUNK_BYTES])]);
         let usable: Vec<usize> = (0..recipe.packs.len()).rev().collect();
-        let mut packer = Packer::new((&recipe, &usable), &|_| true, &upload);
+        let mut packer = Packer::new(&recipe, &usable, &|_| true, &upload);
         whole.chunks(rng.random_range(5_000..90_000)).for_each(|part| packer.write_all(part).unwrap());
         recipe = packer.finish("a.1".to_owned(), 1).unwrap();
         let percent = uploaded.take() * 100 / data.len();
@@ -70,7 +70,7 @@ fn the_packs_of_small_additions_are_merged() {
     for day in 0..40 {
         let whole = archive(&[("backup.json", b"{}"), ("machine.db", &data[..(CHUNKS + day) * CHUNK_BYTES])]);
         let usable: Vec<usize> = (0..recipe.packs.len()).collect();
-        let mut packer = Packer::new((&recipe, &usable), &|_| true, &|_| Ok(()));
+        let mut packer = Packer::new(&recipe, &usable, &|_| true, &|_| Ok(()));
         packer.write_all(&whole).unwrap();
         recipe = packer.finish("a.1".to_owned(), 1).unwrap();
     }

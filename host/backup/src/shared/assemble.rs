@@ -21,8 +21,9 @@ use crate::{
     names::{RECORDS, cluster_of, module_file, packs_in, records_in},
 };
 
-/// Number of chunks that are fetched together, by one request for each of their packs: at most 32 MiB. It grows from the
-/// minimum, because a host gives an upload time by the bytes that it has got.
+/// Number of chunks that are fetched together, by one request for each of their packs: at most 32 MiB. The number
+/// starts at the minimum and grows with the offset. A restore uploads these bytes to a host, whose time limit for the
+/// upload grows with the bytes that it has received, so the first ones must arrive early.
 const CHUNKS_MIN: usize = 64;
 const CHUNKS_MAX: usize = 2048;
 /// Number of these requests at a time.
@@ -30,7 +31,7 @@ const PACKS_AT_ONCE: usize = 8;
 /// Maximum size of a module's file; more than any module has.
 const MODULE_BYTES_MAX: u64 = 1 << 30;
 
-/// Says why a file other than the named one is read.
+/// Explains why reading a backup needs other files than the one that the user has named.
 const NEEDS_FOLDER: &str = "a scheduled backup needs other files of its `backups.folder` (to copy one away, use \
                             `telegraft backup NEW --from FILE` there)";
 
@@ -87,7 +88,8 @@ impl ChunkReader {
 
     /// What the backup's databases have at the places of these chunks, without what is damaged or cannot be read.
     ///
-    /// It does not compare hashes. A backup has zeros in unused space, so often only some pages of its chunk are the wanted ones.
+    /// It does not compare hashes. A backup has zeros in unused space, so often only some pages of its chunk are the
+    /// wanted ones.
     pub async fn copies_of(&self, ids: &[ChunkId]) -> Vec<ChunkCopy> {
         let mut reads = Vec::new();
         for id in ids {
@@ -107,40 +109,41 @@ impl ChunkReader {
     }
 }
 
+/// A complete backup, assembled on demand from its recipe.
 #[derive(Debug)]
 struct Assembled {
     location: Location,
     recipe: Recipe,
-    /// Where each part ends.
+    /// For each part of the recipe, the offset in the complete backup at which it ends.
     ends: Vec<u64>,
 }
 
 impl Computed for Assembled {
     fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>> {
         Box::pin(async move {
-            let number = self.ends.partition_point(|end| *end <= offset);
-            let Some(part) = self.recipe.parts.get(number) else { return Ok(Bytes::new()) };
-            let within = (offset + part.bytes - self.ends[number]) as usize;
+            let part_index = self.ends.partition_point(|end| *end <= offset);
+            let Some(part) = self.recipe.parts.get(part_index) else { return Ok(Bytes::new()) };
+            let offset_in_part = (offset + part.bytes - self.ends[part_index]) as usize;
             if let Ok(digest) = Digest::try_from(&*part.module) {
                 let module = read_module(&self.location, &self.recipe.origin, digest).await?;
                 ensure!(module.len() as u64 == part.bytes, "the module {digest} has another size than the backup says");
-                return Ok(module.slice(within..));
+                return Ok(module.slice(offset_in_part..));
             }
             if part.chunks.is_empty() {
-                return Ok(part.literal.slice(within..));
+                return Ok(part.literal.slice(offset_in_part..));
             }
-            let first = within / CHUNK_BYTES;
-            let bytes =
-                (part.bytes as usize - first * CHUNK_BYTES).min(first.clamp(CHUNKS_MIN, CHUNKS_MAX) * CHUNK_BYTES);
-            let plain = self.chunks(&part.chunks[first..first + bytes.div_ceil(CHUNK_BYTES)]).await?;
+            let first_chunk = offset_in_part / CHUNK_BYTES;
+            let bytes = (part.bytes as usize - first_chunk * CHUNK_BYTES)
+                .min(first_chunk.clamp(CHUNKS_MIN, CHUNKS_MAX) * CHUNK_BYTES);
+            let plain = self.chunks(&part.chunks[first_chunk..first_chunk + bytes.div_ceil(CHUNK_BYTES)]).await?;
             ensure!(plain.len() == bytes, "a chunk has another size than the backup says");
-            Ok(plain.slice(within % CHUNK_BYTES..))
+            Ok(plain.slice(offset_in_part % CHUNK_BYTES..))
         })
     }
 }
 
 impl Assembled {
-    /// The chunks at these positions, one after the other.
+    /// Fetches the chunks at these positions of the recipe, and returns their plain bytes, concatenated.
     async fn chunks(&self, positions: &[u32]) -> anyhow::Result<Bytes> {
         let mut by_pack = BTreeMap::<u32, Vec<(usize, Chunk)>>::new();
         for (number, at) in positions.iter().enumerate() {
@@ -156,7 +159,8 @@ impl Assembled {
         Ok(plain.concat().into())
     }
 
-    /// The plain bytes of numbered chunks of one pack.
+    /// Fetches chunks of one pack with a single request, and decodes them. Each chunk comes with its place in the
+    /// caller's result, which is returned with its plain bytes.
     async fn fetch(&self, pack: u32, chunks: Vec<(usize, Chunk)>) -> anyhow::Result<Vec<(usize, Vec<u8>)>> {
         let (name, start, content) = match self.recipe.packs.get(pack as usize) {
             None => ("its own file".to_owned(), 0, self.recipe.inline.clone()),

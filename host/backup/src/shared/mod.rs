@@ -1,8 +1,9 @@
-//! Scheduled backups that share their data. The file of such a backup is a [`Recipe`] for the bytes of a complete one. It names
-//! compressed chunks in the machine's *packs*, and the cluster's modules. No such file is ever changed.
+//! Scheduled backups that share their data. The file of such a backup is a [`Recipe`] for the bytes of a complete one.
+//! It names compressed chunks in the machine's *packs*, and the cluster's modules. No such file is ever changed.
 //!
-//! A pack stays while a backup needs one of its chunks, but a deleted row must go with the last backup that has it. So each chunk
-//! is encrypted with a random key, which only the recipes with that chunk have. This keeps nothing from a reader of those.
+//! A pack stays as long as any backup needs one of its chunks. But a deleted row must become unreadable when the last
+//! backup that contains it is removed. So each chunk is encrypted with its own random key, which only the recipes that
+//! use the chunk have. The encryption serves only this deletion: whoever can read a recipe can read its data.
 //!
 //! | module | owns |
 //! |---|---|

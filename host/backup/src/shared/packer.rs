@@ -15,9 +15,10 @@ use super::recipe::{BLOCK, Chunk, PACK_BYTES, Pack, Part, Recipe};
 
 /// Maximum size of the chunks of a backup that has them in its own file. Sharing so few is not worth the requests.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// One of so many stored bytes may be uploaded again by a backup, to empty the packs of which less than half is needed.
+/// A backup may upload one in this many stored bytes again, to empty the packs of which less than half is still needed.
 const MOVED_ONE_IN: u64 = 50;
-/// What is left of that merges packs of at most this size, once there are so many. Each costs a restore requests.
+/// The rest of that allowance merges packs with at most `TINY_BYTES_MAX` needed bytes, once there are `TINY_PACKS_MIN`
+/// of them. Each pack costs a restore further requests.
 const TINY_BYTES_MAX: u64 = 1 << 20;
 const TINY_PACKS_MIN: usize = 8;
 
@@ -30,7 +31,7 @@ pub enum Shared {
     Module(Digest, Bytes),
 }
 
-/// What the next bytes are.
+/// The kind of the part of the tar archive that is being received.
 #[derive(Clone, Copy)]
 enum Next {
     Header,
@@ -39,7 +40,7 @@ enum Next {
     Module(Digest),
 }
 
-/// Takes a backup of format 1.
+/// Receives a backup of format 1, which is a tar archive, through [`Write`].
 pub struct Packer<'a> {
     recipe: Recipe,
     /// The chunks of the last backup that may be used again, sorted by their hashes, with their packs' new positions.
@@ -49,25 +50,29 @@ pub struct Packer<'a> {
     /// The pack that is being filled.
     pack: Vec<u8>,
     next: Next,
-    /// What has arrived of the next piece, and the bytes of its part from its beginning on.
+    /// What has arrived of the current piece. A piece is one chunk of a chunked part, or else the whole part.
     piece: Vec<u8>,
+    /// The bytes from the beginning of the current piece to the end of its part.
     left: u64,
+    /// The part that is being received.
     part: Part,
     is_shared: &'a dyn Fn(&Digest) -> bool,
     upload: &'a dyn Fn(Shared) -> anyhow::Result<()>,
 }
 
 impl<'a> Packer<'a> {
-    /// Begins a backup that may use the packs at the positions `usable` in the `last` one, which get this order. A module for
-    /// which `is_shared` is false is stored like a database.
+    /// Begins a backup that may reuse chunks of the `last` one. `usable` has the positions of the packs in `last` that
+    /// may be reused, in the order that they get in the new recipe. A module for which `is_shared` is false is stored
+    /// in chunks, like a database. `upload` gets each file that the recipe needs.
     pub fn new(
-        (last, usable): (&'a Recipe, &[usize]),
+        last: &'a Recipe,
+        usable: &[usize],
         is_shared: &'a dyn Fn(&Digest) -> bool,
         upload: &'a dyn Fn(Shared) -> anyhow::Result<()>,
     ) -> Self {
         let packs: Vec<Pack> = usable.iter().map(|at| last.packs[*at].clone()).collect();
-        let moved: BTreeMap<usize, u32> = usable.iter().copied().zip(0..).collect();
-        let usable = |chunk: &'a Chunk| Some((chunk, *moved.get(&(chunk.pack as usize))?));
+        let new_positions: BTreeMap<usize, u32> = usable.iter().copied().zip(0..).collect();
+        let usable = |chunk: &'a Chunk| Some((chunk, *new_positions.get(&(chunk.pack as usize))?));
         Self {
             earlier: worth_keeping(last.chunks.iter().filter_map(usable).collect(), &packs),
             recipe: Recipe { packs, ..Recipe::default() },
@@ -94,13 +99,15 @@ impl<'a> Packer<'a> {
             self.recipe.inline = take(&mut self.pack).into();
         }
         self.end_pack()?;
+        // The recipe keeps only the packs that its chunks use, so their positions change.
         let mut recipe = Recipe { origin, source, ..self.recipe };
         recipe.packs = used.iter().filter_map(|at| recipe.packs.get(*at as usize).cloned()).collect();
-        let moved: BTreeMap<u32, u32> = used.into_iter().zip(0..).collect();
-        recipe.chunks.iter_mut().for_each(|chunk| chunk.pack = moved[&chunk.pack]);
+        let new_positions: BTreeMap<u32, u32> = used.into_iter().zip(0..).collect();
+        recipe.chunks.iter_mut().for_each(|chunk| chunk.pack = new_positions[&chunk.pack]);
         Ok(recipe)
     }
 
+    /// Stores the piece that has just become complete. If it ends its part, prepares for the next part.
     fn end_piece(&mut self) -> anyhow::Result<()> {
         let piece = Bytes::from(take(&mut self.piece));
         self.left -= piece.len() as u64;
@@ -115,18 +122,27 @@ impl<'a> Packer<'a> {
         }
         if self.left == 0 {
             let part = take(&mut self.part);
-            let following = match self.next {
+            let (next_kind, next_bytes) = match self.next {
                 Next::Header => self.entry_of(&part.literal)?,
                 Next::Literal => (Next::Header, 0),
-                _ => (Next::Literal, part.bytes.next_multiple_of(BLOCK as u64) - part.bytes),
+                // An entry's content is followed by padding, up to a whole block.
+                Next::Chunks | Next::Module(_) => {
+                    (Next::Literal, part.bytes.next_multiple_of(BLOCK as u64) - part.bytes)
+                }
             };
-            (self.next, self.left) = if following.1 == 0 { (Next::Header, BLOCK as u64) } else { following };
+            if next_bytes == 0 {
+                self.next = Next::Header;
+                self.left = BLOCK as u64;
+            } else {
+                self.next = next_kind;
+                self.left = next_bytes;
+            }
             self.recipe.parts.push(part);
         }
         Ok(())
     }
 
-    /// What follows a header, and its size.
+    /// The kind and the size of the part that follows a tar header. The size is 0 if no content follows.
     fn entry_of(&self, header: &[u8]) -> anyhow::Result<(Next, u64)> {
         if header == [0; BLOCK] {
             return Ok((Next::Header, 0));
@@ -134,7 +150,7 @@ impl<'a> Packer<'a> {
         let header = tar::Header::from_byte_slice(header);
         let name = String::from_utf8_lossy(&header.path_bytes()).into_owned();
         let bytes = header.entry_size()?;
-        // The description can be read without any other file.
+        // The first entry describes the backup. It stays in the recipe, so that it can be read without any other file.
         if self.recipe.parts.is_empty() {
             return Ok((Next::Literal, u64::from(u32::try_from(bytes)?).next_multiple_of(BLOCK as u64)));
         }
@@ -142,19 +158,20 @@ impl<'a> Packer<'a> {
         Ok((module.filter(self.is_shared).map_or(Next::Chunks, Next::Module), bytes))
     }
 
+    /// Adds a chunk to the current part. It is stored only if neither this backup nor a reusable pack has it already.
     fn add_chunk(&mut self, plain: &[u8]) -> anyhow::Result<()> {
         let hash = chunk::hash(plain);
-        let new = self.recipe.chunks.len() as u32;
-        let position = *self.positions.entry(hash).or_insert(new);
+        let next_position = self.recipe.chunks.len() as u32;
+        let position = *self.positions.entry(hash).or_insert(next_position);
         self.part.chunks.push(position);
-        if position == new {
+        if position == next_position {
             let chunk = match self.earlier.binary_search_by(|(chunk, _)| chunk.hash[..].cmp(&hash[..])) {
                 Ok(at) => {
                     let mut chunk = self.earlier[at].0.clone();
                     chunk.pack = self.earlier[at].1;
                     chunk
                 }
-                Err(_) => Chunk::store(plain, &hash, (self.recipe.packs.len() as u32, &mut self.pack))?,
+                Err(_) => Chunk::store(plain, &hash, self.recipe.packs.len() as u32, &mut self.pack)?,
             };
             self.recipe.chunks.push(chunk);
         }
@@ -173,10 +190,10 @@ impl<'a> Packer<'a> {
 
 impl Write for Packer<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let whole = if matches!(self.next, Next::Chunks) { self.left.min(CHUNK_BYTES as u64) } else { self.left };
-        let taken = bytes.len().min(whole as usize - self.piece.len());
+        let piece_bytes = if matches!(self.next, Next::Chunks) { self.left.min(CHUNK_BYTES as u64) } else { self.left };
+        let taken = bytes.len().min(piece_bytes as usize - self.piece.len());
         self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() as u64 == whole {
+        if self.piece.len() as u64 == piece_bytes {
             self.end_piece().map_err(io::Error::other)?;
         }
         Ok(taken)
@@ -187,20 +204,28 @@ impl Write for Packer<'_> {
     }
 }
 
-/// The chunks sorted by their hashes, without some of those in the emptiest and the smallest packs.
+/// Chooses which chunks of the last backup are reused, and sorts them by their hashes. Each chunk comes with the
+/// position of its pack in `packs`.
+///
+/// This is the compaction of packs. A chunk that is left out is stored again in a new pack, so that its old pack can be
+/// removed eventually. Within the allowance of [`MOVED_ONE_IN`], the chunks of the emptiest packs are left out first,
+/// and then those of the smallest.
 fn worth_keeping<'a>(mut chunks: Vec<(&'a Chunk, u32)>, packs: &[Pack]) -> Vec<(&'a Chunk, u32)> {
-    let mut needed = vec![0_u64; packs.len()];
-    chunks.iter().for_each(|(chunk, pack)| needed[*pack as usize] += u64::from(chunk.bytes));
-    let mut allowed = needed.iter().sum::<u64>().div_ceil(MOVED_ONE_IN);
-    // Moving only one would gain nothing.
-    let tiny = TINY_BYTES_MAX.min(allowed / 2);
-    let merges = needed.iter().filter(|bytes| **bytes <= tiny).count() >= TINY_PACKS_MIN;
-    let percent = |pack: u32| needed[pack as usize] * 100 / packs[pack as usize].bytes;
-    chunks.sort_unstable_by_key(|(_, pack)| (percent(*pack).min(50), needed[*pack as usize], *pack));
+    let mut needed_bytes = vec![0_u64; packs.len()];
+    for (chunk, pack) in &chunks {
+        needed_bytes[*pack as usize] += u64::from(chunk.bytes);
+    }
+    let mut allowance = needed_bytes.iter().sum::<u64>().div_ceil(MOVED_ONE_IN);
+    // The allowance must cover at least two tiny packs, because repacking only one would gain nothing.
+    let tiny_bytes = TINY_BYTES_MAX.min(allowance / 2);
+    let merges_tiny_packs = needed_bytes.iter().filter(|bytes| **bytes <= tiny_bytes).count() >= TINY_PACKS_MIN;
+    let needed_percent = |pack: u32| needed_bytes[pack as usize] * 100 / packs[pack as usize].bytes;
+    chunks.sort_unstable_by_key(|(_, pack)| (needed_percent(*pack).min(50), needed_bytes[*pack as usize], *pack));
     chunks.retain(|(chunk, pack)| {
-        let moves = allowed > 0 && (percent(*pack) < 50 || (merges && needed[*pack as usize] <= tiny));
-        allowed = allowed.saturating_sub(chunk.bytes.into());
-        !moves
+        let is_tiny = merges_tiny_packs && needed_bytes[*pack as usize] <= tiny_bytes;
+        let is_repacked = allowance > 0 && (needed_percent(*pack) < 50 || is_tiny);
+        allowance = allowance.saturating_sub(chunk.bytes.into());
+        !is_repacked
     });
     chunks.sort_unstable_by(|one, other| one.0.hash.cmp(&other.0.hash));
     chunks

@@ -5,8 +5,8 @@
 //! | `backup.json` | [`DESCRIPTION`] |
 //! | `recipe.bin` | the protobuf message [`Recipe`], and then its hash |
 //!
-//! A pack has chunks one after the other, and nothing else. Each is a Zstandard frame, encrypted by AES-128-GCM with a nonce of
-//! zeros, and followed by the tag. Hashes are the first 20 bytes of BLAKE3.
+//! A pack has chunks one after the other, and nothing else. Each is a Zstandard frame, encrypted by AES-128-GCM with a
+//! nonce of zeros, and followed by the tag. Hashes are the first 20 bytes of BLAKE3.
 
 use std::{
     fmt::Write as _,
@@ -69,21 +69,23 @@ pub struct Pack {
 /// 16 KiB of an entry, or its rest.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Chunk {
-    /// Of the plain bytes.
+    /// The hash of the plain bytes.
     #[prost(bytes = "vec", tag = "1")]
     pub hash: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     key: Vec<u8>,
-    /// A position in `packs`; the place and the size in that pack.
+    /// The position of its pack in [`Recipe::packs`].
     #[prost(uint32, tag = "3")]
     pub pack: u32,
+    /// Its offset in that pack.
     #[prost(uint32, tag = "4")]
     offset: u32,
+    /// Its size in that pack, compressed and encrypted.
     #[prost(uint32, tag = "5")]
     pub bytes: u32,
 }
 
-/// Has its size, and one of the other fields.
+/// A stretch of the complete backup. It has its size, and exactly one of the other fields.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Part {
     #[prost(uint64, tag = "1")]
@@ -128,7 +130,8 @@ impl Recipe {
         Self::decode(message_in(file)?).ok().filter(Self::is_consistent)
     }
 
-    /// Whoever can write the location chooses all fields.
+    /// Whether all positions and sizes are within bounds, so that readers may index by them. A recipe is not trusted:
+    /// whoever can write to the location chooses all its fields.
     fn is_consistent(&self) -> bool {
         let is_in_pack = |chunk: &Chunk| match self.packs.get(chunk.pack as usize) {
             Some(pack) => chunk.range().end <= pack.bytes,
@@ -165,7 +168,8 @@ impl Recipe {
         archive.into_inner()?.flush()
     }
 
-    /// Whether it can be read from the file to which it was written.
+    /// Checks the `file` to which this recipe was written: the recipe is consistent, and the file has a message of its
+    /// length with a correct hash.
     #[must_use]
     pub fn is_in(&self, file: &[u8]) -> bool {
         self.is_consistent() && message_in(file).is_some_and(|message| message.len() == self.encoded_len())
@@ -197,14 +201,16 @@ impl Needs {
         Ok(Self::of_usable(content).await?.unwrap_or_default())
     }
 
-    /// Like [`Self::of`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup by its size.
+    /// Like [`Self::of`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup by
+    /// its size.
     ///
     /// # Errors
     ///
     /// If it cannot be read.
     pub async fn of_usable(content: Content) -> anyhow::Result<Option<Self>> {
         if !has_recipe(&content).await? {
-            // An archive consists of whole blocks. The description alone takes two, and the end of the archive two more.
+            // An archive consists of whole blocks. The description alone takes two, and the end of the archive two
+            // more.
             let may_be_whole = content.bytes > 4 * BLOCK as u64 && content.bytes.is_multiple_of(BLOCK as u64);
             return Ok(may_be_whole.then(Self::default));
         }
@@ -228,7 +234,7 @@ pub async fn has_recipe(content: &Content) -> anyhow::Result<bool> {
     Ok(head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)))
 }
 
-/// The encoded recipe in a file, if it has its hash.
+/// The encoded recipe in a file. `None` if the file is truncated, or the hash after the recipe does not match.
 fn message_in(file: &[u8]) -> Option<&[u8]> {
     let bytes = tar::Header::from_byte_slice(file.get(2 * BLOCK..3 * BLOCK)?).entry_size().ok()?;
     let (message, hash) = file.get(3 * BLOCK..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
@@ -254,8 +260,8 @@ impl Pack {
 }
 
 impl Chunk {
-    /// Appends a chunk with this hash to the `content` of a pack.
-    pub fn store(plain: &[u8], hash: &chunk::Hash, (pack, content): (u32, &mut Vec<u8>)) -> anyhow::Result<Self> {
+    /// Compresses and encrypts a chunk, and appends it to the `content` of the pack at the position `pack`.
+    pub fn store(plain: &[u8], hash: &chunk::Hash, pack: u32, content: &mut Vec<u8>) -> anyhow::Result<Self> {
         let key = rand::random::<u128>().to_le_bytes();
         let mut stored = chunk::pack(plain)?;
         cipher(&key)
@@ -272,7 +278,8 @@ impl Chunk {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
     }
 
-    /// Its plain bytes, from the `content` of its pack from `start` on. `None` if they are damaged.
+    /// Decrypts and decompresses the chunk. `content` has the bytes of its pack from the offset `start` on. Returns
+    /// `None` if the chunk is damaged.
     pub fn load(&self, content: &[u8], start: u64) -> Option<Vec<u8>> {
         let within = u64::from(self.offset).checked_sub(start)? as usize;
         let mut stored = content.get(within..within + self.bytes as usize)?.to_vec();
