@@ -157,7 +157,7 @@ pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits)
         reuse,
         limits: Some(limits.into()),
         engine: engine_name().to_owned(),
-        prunes: host.directory.current().supports(ClusterFeature::ChunkedStates),
+        prunes: host.directory.current().supports(ClusterFeature::ModulePruning),
         ..Activate::default()
     }
 }
@@ -198,7 +198,7 @@ impl Named {
         // The entry refers to the directory's copy of the bytes. Modules from before there was a directory have no such
         // copy.
         let directory = self.host.directory.current();
-        if !directory.supports(ClusterFeature::ChunkedStates)
+        if !directory.supports(ClusterFeature::ModulePruning)
             || !directory.offers_module(&digest)
             || self.reader.modules_in_use().contains(&digest)
         {

@@ -69,7 +69,7 @@ pub async fn remove_compiled(machines: Arc<Machines>) {
         let Some(all) = machines.trial_room.all_machines() else { continue };
         // Hosts of earlier releases do not have a module compiled again before they propose its entry, so its code must
         // stay.
-        if !directory.supports(ClusterFeature::ChunkedStates) {
+        if !directory.supports(ClusterFeature::ModulePruning) {
             continue;
         }
         let compiler = machines.compiler().clone();

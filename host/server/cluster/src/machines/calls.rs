@@ -15,6 +15,7 @@ use telegraft_server_base::{
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
 };
 use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::routing::reads::ModuleRead;
 use tonic::Code;
 
 use super::{
@@ -230,8 +231,15 @@ impl Named {
         let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
         let admitted = is_queued.then(admit).transpose()?;
         let recording = Recording::begin(self, Kind::Read, &call.method);
-        let asked = Call { method: call.method, payload: call.payload };
-        let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
+        let read = ModuleRead {
+            method: call.method,
+            payload: call.payload,
+            caller,
+            epoch: self.epoch,
+            consistency,
+            min_index: call.min_index,
+        };
+        let answer = self.reads.read(read, deadline).await;
         // A module in which the method answers a route may have been activated meanwhile, and the machine may have lost
         // its name.
         let route_checked = method_to_recheck.map_or(Ok(()), |method| self.check_route(&method, None));

@@ -8,11 +8,11 @@ use std::{
 
 use telegraft_ports::{Digest, WaitsFor, conf_state};
 use telegraft_proto::{
-    internal::{Call, ConditionReply, ConditionRequest, GroupMembers, LogEndsReply, ReadReply, ReadRequest},
+    internal::{ConditionReply, ConditionRequest, GroupMembers, LogEndsReply, ReadReply, ReadRequest},
     v1::Consistency,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_replica::Replica;
+use telegraft_server_replica::{Replica, routing::reads::ModuleRead};
 use telegraft_wasm::Compiler;
 
 use super::Machines;
@@ -91,7 +91,8 @@ pub async fn read(machines: &Machines, request: ReadRequest) -> Result<ReadReply
     let consistency = Consistency::try_from(consistency)
         .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
     let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
-    let answer = machine.reads.read(Call { method, payload }, (caller, epoch), consistency, min_index, deadline).await;
+    let answer =
+        machine.reads.read(ModuleRead { method, payload, caller, epoch, consistency, min_index }, deadline).await;
     let (index, payload) = machine.check_epoch(epoch).and(answer)?;
     Ok(ReadReply { index, payload })
 }

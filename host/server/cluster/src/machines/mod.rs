@@ -89,7 +89,7 @@ use telegraft_server_base::{
     telemetry::page::{Page, Row},
 };
 use telegraft_server_replica::{
-    Replica, Shared,
+    Replica, ReplicaSetup, Shared,
     given_up::{self, GivenUp},
     integrity::{checkpoints, exchange},
     machine_time,
@@ -338,8 +338,13 @@ impl Machines {
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
         let lacks_data = machine.waits_for() == Some(WaitsFor::Data);
-        let begins = (&*record.first_voters, given_up, record.resumption.clone());
-        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
+        let setup = ReplicaSetup {
+            group_id: record.group,
+            first_voters: &record.first_voters,
+            given_up,
+            resumption: record.resumption.clone(),
+        };
+        let replica = Replica::start(&self.shared, setup, log.clone(), Box::new(machine))?;
         let replica = Arc::new(replica);
         let group = replica.group.clone();
         let node = replica.node.clone();
@@ -693,12 +698,12 @@ fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> an
             let log = logs.group(DIRECTORY_GROUP)?;
             let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
             directory.take_modules_from(&log)?;
-            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
+            Replica::start(shared, ReplicaSetup::for_directory(&founder), log, directory)
         }
         Logs::Memory(logs) => {
             let log = logs.group(DIRECTORY_GROUP);
             let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
-            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
+            Replica::start(shared, ReplicaSetup::for_directory(&founder), log, directory)
         }
     }
 }
