@@ -1,5 +1,5 @@
-//! How a host is configured: its [`settings`], and the files and connections of [`tls`]. The server and the commands of the
-//! program both use them.
+//! How a host is configured: its [`settings`], and the files and connections of [`tls`]. The server and the commands of
+//! the program both use them.
 
 #![forbid(unsafe_code)]
 

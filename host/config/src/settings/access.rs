@@ -87,7 +87,8 @@ impl AccessSettings {
         self.unnamed_issuer().into_iter().chain(self.issuers.iter().cloned())
     }
 
-    /// The issuer that the keys `access.jwt_…` describe. It has no name. `None` if none of the keys that identify it is set.
+    /// The issuer that the keys `access.jwt_…` describe. It has no name. `None` if none of the keys that identify it is
+    /// set.
     fn unnamed_issuer(&self) -> Option<IssuerSettings> {
         let is_set = [&self.jwt_issuer, &self.jwt_audience, &self.jwt_keys_url].iter().any(|text| !text.is_empty());
         (is_set || !self.jwt_keys_file.as_os_str().is_empty()).then(|| IssuerSettings {

@@ -67,7 +67,8 @@ impl IssuerSettings {
         if self.name.is_empty() { subject.to_owned() } else { format!("{}:{subject}", self.name) }
     }
 
-    /// How a message names the setting `field` of this issuer: `access.jwt_audience`, or "`audience` in access.issuers".
+    /// How a message names the setting `field` of this issuer: `access.jwt_audience`, or "`audience` in
+    /// access.issuers".
     pub fn key(&self, field: &str) -> String {
         if self.name.is_empty() { format!("access.jwt_{field}") } else { format!("`{field}` in access.issuers") }
     }

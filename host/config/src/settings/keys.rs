@@ -192,7 +192,8 @@ fn kind(value: &toml::Value) -> &'static str {
     }
 }
 
-/// The input as a string. `expected` describes the right kind of value, for the message about a TOML value of another type.
+/// The input as a string. `expected` describes the right kind of value, for the message about a TOML value of another
+/// type.
 fn string<'a>(input: &Input<'a>, expected: &str) -> Result<&'a str, String> {
     match input {
         Input::Text(text) => Ok(text),

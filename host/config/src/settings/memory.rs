@@ -25,8 +25,8 @@ impl Settings {
 
     /// Lowers the defaults that are too large for the memory budget. `is_set` says whether the operator has set a key.
     ///
-    /// The results are rounded down to whole MiB. They do not fall below what the check of the overload settings demands:
-    /// room for a connection's largest request, and for three such connections.
+    /// The results are rounded down to whole MiB. They do not fall below what the check of the overload settings
+    /// demands: room for a connection's largest request, and for three such connections.
     pub(super) fn fit_to_memory(&mut self, is_set: impl Fn(&str) -> bool) {
         let total = self.memory_budget().max(BUDGET_MIN);
         if !is_set("overload.memory_max") {
@@ -49,8 +49,8 @@ impl Settings {
     }
 }
 
-/// The computer's memory or the lowest limit of this process's control groups (cgroups(7)), whichever is less, in bytes.
-/// `None` if the system tells neither. `root` is `/`, except in tests.
+/// The computer's memory or the lowest limit of this process's control groups (cgroups(7)), whichever is less, in
+/// bytes. `None` if the system tells neither. `root` is `/`, except in tests.
 fn available(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let memory = read("proc/meminfo".as_ref());
@@ -67,8 +67,8 @@ fn available(root: &Path) -> Option<u64> {
             }
             _ => continue,
         };
-        // The limits of all parent groups apply too. Also, a container may have its own group mounted as the root, although
-        // `group` is the path that the computer knows it by.
+        // The limits of all parent groups apply too. Also, a container may have its own group mounted as the root,
+        // although `group` is the path that the computer knows it by.
         for folder in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = |file| read(&Path::new(mount).join(folder).join(file)).trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(limit));

@@ -243,8 +243,8 @@ impl RaftSettings {
     /// Interval at which a host tells each other host that it is up, even if its groups are quiescent.
     ///
     /// A host counts as silent after `election_min`, so the interval is at most two thirds of that, but at least one
-    /// `heartbeat`. It never exceeds two heartbeats, because another host may be set to a shorter `election_min`. Between
-    /// idle hosts, the interval is longer, and is announced.
+    /// `heartbeat`. It never exceeds two heartbeats, because another host may be set to a shorter `election_min`.
+    /// Between idle hosts, the interval is longer, and is announced.
     pub fn host_heartbeat(&self) -> Duration {
         self.heartbeat.max((self.heartbeat * 2).min(self.election_min * 2 / 3))
     }
@@ -324,11 +324,11 @@ pub struct MachineSettings {
     pub digest_interval: Duration,
     /// Number of threads that run reads.
     pub query_threads: usize,
-    /// Maximum number of machines whose databases are open at a time. Others are opened when they are used. The limit of
-    /// open files may allow fewer.
+    /// Maximum number of machines whose databases are open at a time. Others are opened when they are used. The limit
+    /// of open files may allow fewer.
     pub open_max: usize,
-    /// Bytes a second that this host sends for replicas that move to other hosts, in all. Does not apply to a machine that lacks
-    /// a replica, or has one on a host that is down.
+    /// Bytes a second that this host sends for replicas that move to other hosts, in all. Does not apply to a machine
+    /// that lacks a replica, or has one on a host that is down.
     #[serde(serialize_with = "units::serialize_size")]
     pub move_rate_max: u64,
     /// Maximum duration of one read, even with a longer deadline. Zero: only the deadline applies.
@@ -398,8 +398,8 @@ pub struct DiskSettings {
     /// Free space below which the host raises a warning, in bytes.
     #[serde(serialize_with = "units::serialize_size")]
     pub free_alarm: u64,
-    /// Free space below which the host does not count for clients' writes, in bytes. They are refused unless a majority of a
-    /// machine's voters has more.
+    /// Free space below which the host does not count for clients' writes, in bytes. They are refused unless a majority
+    /// of a machine's voters has more.
     #[serde(serialize_with = "units::serialize_size")]
     pub free_min: u64,
 }
@@ -407,8 +407,8 @@ pub struct DiskSettings {
 /// What this host's clock must be like.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClockSettings {
-    /// Largest difference between this host's clock and the median of the hosts' clocks at which this host gives entries their
-    /// time.
+    /// Largest difference between this host's clock and the median of the hosts' clocks at which this host gives
+    /// entries their time.
     #[serde(serialize_with = "units::serialize_duration")]
     pub max_offset: Duration,
 }
@@ -416,7 +416,8 @@ pub struct ClockSettings {
 /// How the cluster restores its redundancy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HealSettings {
-    /// Time without a host after which its replicas move to others, and for which it must be back before it gets some again.
+    /// Time without a host after which its replicas move to others, and for which it must be back before it gets some
+    /// again.
     #[serde(serialize_with = "units::serialize_duration")]
     pub after: Duration,
 }

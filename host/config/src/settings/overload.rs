@@ -1,5 +1,5 @@
-//! The settings that protect a host from too much load and from hostile clients (docs/operating/overload.md), with their defaults
-//! and rules.
+//! The settings that protect a host from too much load and from hostile clients (docs/operating/overload.md), with
+//! their defaults and rules.
 
 use std::time::Duration;
 

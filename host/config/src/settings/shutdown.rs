@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::{Settings, units};
 
-/// The default of `shutdown.delay` in production. Docker kills a container 10 seconds after its SIGTERM unless it is told
-/// otherwise, and the delay must leave time for the rest of the stop.
+/// The default of `shutdown.delay` in production. Docker kills a container 10 seconds after its SIGTERM unless it is
+/// told otherwise, and the delay must leave time for the rest of the stop.
 const NETWORK_DELAY: Duration = Duration::from_secs(5);
 /// The default of `shutdown.grace` in production: twice the default deadline of a call.
 const NETWORK_GRACE: Duration = Duration::from_secs(10);
@@ -24,7 +24,8 @@ pub struct ShutdownSettings {
 }
 
 impl Default for ShutdownSettings {
-    /// The defaults of a host on loopback. Its whole cluster runs on one computer, as in development, and should stop quickly.
+    /// The defaults of a host on loopback. Its whole cluster runs on one computer, as in development, and should stop
+    /// quickly.
     fn default() -> Self {
         Self { delay: Duration::ZERO, grace: Duration::from_secs(1) }
     }

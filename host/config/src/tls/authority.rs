@@ -106,8 +106,8 @@ impl Authority {
         Ok(Issued { cert, key: key.serialize_pem(), expires })
     }
 
-    /// Creates a certificate with the key, the name and the addresses of `old`, which may have expired. Returns it in PEM
-    /// format, and when it expires.
+    /// Creates a certificate with the key, the name and the addresses of `old`, which may have expired. Returns it in
+    /// PEM format, and when it expires.
     ///
     /// # Errors
     ///
@@ -184,8 +184,8 @@ impl Authority {
         }
     }
 
-    /// Returns new content for the CA's file, in which this CA's revocation list also lists `certificate`. The file's other
-    /// CAs and their lists are kept.
+    /// Returns new content for the CA's file, in which this CA's revocation list also lists `certificate`. The file's
+    /// other CAs and their lists are kept.
     ///
     /// # Errors
     ///

@@ -134,9 +134,9 @@ impl Credentials {
 
     /// Chooses the public certificate for `name`. `None` means that the port presents its own certificate.
     ///
-    /// The order of preference is: the certificate that the cluster has `ordered` by ACME, a file with exactly this name,
-    /// and a file with a matching wildcard. The first that has not expired wins, or the first of all if all have expired.
-    /// A wildcard is not used for a name that the port's own certificate covers.
+    /// The order of preference is: the certificate that the cluster has `ordered` by ACME, a file with exactly this
+    /// name, and a file with a matching wildcard. The first that has not expired wins, or the first of all if all have
+    /// expired. A wildcard is not used for a name that the port's own certificate covers.
     fn public_for<'a>(&'a self, name: &str, ordered: Option<&'a Public>) -> Option<&'a Public> {
         let exact = self.public.iter().filter(|one| one.facts.names(name));
         let covering = self.public.iter().filter(|one| one.facts.covers(name) && !self.own.covers(name));
@@ -144,8 +144,8 @@ impl Credentials {
         ordered.into_iter().chain(exact).chain(covering).min_by_key(|one| one.facts.expires <= now)
     }
 
-    /// The configuration for accepting a connection to `name`. `ordered` is the certificate that the cluster has ordered
-    /// for that name by ACME, if there is one.
+    /// The configuration for accepting a connection to `name`. `ordered` is the certificate that the cluster has
+    /// ordered for that name by ACME, if there is one.
     pub fn server_for(&self, name: &str, ordered: Option<&Public>) -> Arc<ServerConfig> {
         let Some(public) = self.public_for(name, ordered) else { return self.server.clone() };
         let mut config = self.for_public.clone();
@@ -213,8 +213,8 @@ pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
     Ok(for_grpc(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// The configuration that answers a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections must
-/// serve nothing.
+/// The configuration that answers a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections
+/// must serve nothing.
 ///
 /// # Errors
 ///
@@ -271,7 +271,8 @@ fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
     let key_path = key.path.display();
     let certificates = cert.certificates()?;
     let provider = provider();
-    // The key is checked first for a better message: for an unsupported curve, the library's error blames ECDSA as a whole.
+    // The key is checked first for a better message: for an unsupported curve, the library's error blames ECDSA as a
+    // whole.
     ensure!(
         provider.key_provider.load_private_key(key.key()?).is_ok(),
         "the key {key_path} is damaged, or of a kind that cannot be used: use ECDSA with P-256 or P-384, Ed25519, or RSA with \
@@ -312,8 +313,8 @@ fn peer_dialer(
 }
 
 /// Verifies a host that this one connects to by the same rules as one that connects to this one. The address is not
-/// compared with the certificate, because hosts move. Instead, the caller compares the common name with the one that the
-/// directory records for the member.
+/// compared with the certificate, because hosts move. Instead, the caller compares the common name with the one that
+/// the directory records for the member.
 #[derive(Debug)]
 struct AnyHost(Arc<dyn ClientCertVerifier>);
 

@@ -143,8 +143,8 @@ pub async fn handshake(
         .map_err(|_| HandshakeError::Other(format!("{name:?} is neither a DNS name nor an IP address").into()))?;
     let exchange = async {
         let mut stream = TlsConnector::from(config).connect(name, socket).await?;
-        // In TLS 1.3 a client's handshake ends before the server has judged its certificate. A refusal would look like a
-        // broken call, which may have been applied. So begin HTTP/2 here, and wait for the first answer.
+        // In TLS 1.3 a client's handshake ends before the server has judged its certificate. A refusal would look like
+        // a broken call, which may have been applied. So begin HTTP/2 here, and wait for the first answer.
         let sent = stream.write_all(PREFACE).await.and(stream.flush().await);
         if stream.fill_buf().await?.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -157,8 +157,8 @@ pub async fn handshake(
     Ok((Stream::Tls { stream: Box::new(stream.into()), sent: PREFACE.len() }, facts))
 }
 
-/// Marks the calls of an endpoint as `https`. The endpoint's own address stays `http`: otherwise tonic would add its TLS to
-/// that of the [`connector`].
+/// Marks the calls of an endpoint as `https`. The endpoint's own address stays `http`: otherwise tonic would add its
+/// TLS to that of the [`connector`].
 pub fn as_https(endpoint: Endpoint) -> Endpoint {
     let mut parts = endpoint.uri().clone().into_parts();
     parts.scheme = Some(http::uri::Scheme::HTTPS);

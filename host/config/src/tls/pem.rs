@@ -50,8 +50,9 @@ impl Pem {
         &self.bytes
     }
 
-    /// The content with each block's first line at the start of a line, because the parser silently skips any other block.
-    /// Such blocks come from joining files that lack their last line break, and from pasting indented text from YAML.
+    /// The content with each block's first line at the start of a line, because the parser silently skips any other
+    /// block. Such blocks come from joining files that lack their last line break, and from pasting indented text from
+    /// YAML.
     fn lines(&self) -> Vec<u8> {
         let text = String::from_utf8_lossy(&self.bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
         text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into_bytes()
