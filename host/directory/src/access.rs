@@ -1,5 +1,5 @@
-//! The records of access control: tokens, the grants of client certificates and of machines, custom roles, and the keys that may sign
-//! modules. Owns their rules, and the answer to whether grants give a permission.
+//! The records of access control: tokens, the grants of client certificates and of machines, custom roles, and the keys
+//! that may sign modules. This file validates changes of these records, and decides whether a grant gives a permission.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ const KEY_BYTES: usize = 32;
 pub struct Access {
     /// All records, by [`id`].
     pub(crate) records: OrdMap<String, Arc<AccessRecord>>,
-    /// The tokens, by the hashes of their secrets and of their former ones.
+    /// The tokens, by the hashes of their current secrets and of their former secrets.
     tokens: OrdMap<Bytes, Arc<AccessRecord>>,
 }
 
@@ -54,7 +54,8 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Rejection> {
 }
 
 impl Access {
-    /// Whether nothing was changed since one was cloned from the other. Unlike `==`, it does not look at the records.
+    /// Whether one is an unchanged clone of the other. Unlike `==`, this compares only pointers, so `false` does not
+    /// prove that the records differ.
     #[must_use]
     pub fn is_clone_of(&self, other: &Self) -> bool {
         self.records.ptr_eq(&other.records)
@@ -100,7 +101,8 @@ impl Access {
         }
     }
 
-    /// Adds a record, or replaces the one with its kind and name. A token is not replaced: its holder would be locked out.
+    /// Adds a record, or replaces the record with the same kind and name. An existing token is never replaced, because
+    /// its holder would be locked out.
     pub(crate) fn put(&mut self, record: AccessRecord) -> Result<(), Rejection> {
         self.check(&record)?;
         let exists = self.get(record.kind(), &record.name).is_some();
@@ -131,17 +133,19 @@ impl Access {
         if is_taken(&record.key) || is_taken(&record.old_key) || ![0, KEY_BYTES].contains(&record.old_key.len()) {
             return invalid("a token needs a secret that no token has");
         }
+        // Work on a copy, so that a refusal changes nothing.
         let mut next = self.clone();
         if next.get(AccessKind::Token, &record.name).is_some() {
             next.remove(AccessKind::Token, &record.name)?;
         }
+        // `put` validates the record, but refuses a former secret. So the complete record is inserted afterwards.
         next.put(AccessRecord { old_key: Bytes::new(), ..record.clone() })?;
         next.insert(record);
         *self = next;
         Ok(())
     }
 
-    /// Removes a record. A role is kept while a token or a certificate has it.
+    /// Removes a record. Refuses to remove a role that is built in, or that any record still grants.
     pub(crate) fn remove(&mut self, kind: AccessKind, name: &str) -> Result<(), Rejection> {
         if kind == AccessKind::Role && built_in(name).is_some() {
             return invalid(format!("the role {name} is built in, and cannot be removed"));
@@ -182,7 +186,7 @@ impl Access {
     }
 
     fn insert(&mut self, record: AccessRecord) {
-        // A decoded key shares its memory with the whole batch of entries.
+        // Copy the keys: decoded bytes share their memory with the whole batch of entries, and would keep it alive.
         let [key, old_key] = [&record.key, &record.old_key].map(|key| Bytes::copy_from_slice(key));
         let record = Arc::new(AccessRecord { key, old_key, ..record });
         if record.kind() == AccessKind::Token {
@@ -195,25 +199,23 @@ impl Access {
     fn check(&self, record: &AccessRecord) -> Result<(), Rejection> {
         let kind = record.kind();
         let name = &record.name;
-        // What a record of the kind has: grants, permissions, a key.
-        let (grants, permissions, key) = match kind {
-            AccessKind::Unspecified => return invalid("`kind` is missing or unknown"),
-            AccessKind::Token => (true, false, true),
-            AccessKind::Certificate | AccessKind::Machine => (true, false, false),
-            AccessKind::Role => (false, true, false),
-            AccessKind::Signer => (false, false, true),
-        };
+        if kind == AccessKind::Unspecified {
+            return invalid("`kind` is missing or unknown");
+        }
+        let takes_grants = matches!(kind, AccessKind::Token | AccessKind::Certificate | AccessKind::Machine);
+        let takes_permissions = kind == AccessKind::Role;
+        let key_bytes = if matches!(kind, AccessKind::Token | AccessKind::Signer) { KEY_BYTES } else { 0 };
         check_name(kind, name)?;
-        if (!grants && !record.grants.is_empty()) || (!permissions && !record.permissions.is_empty()) {
+        if (!takes_grants && !record.grants.is_empty()) || (!takes_permissions && !record.permissions.is_empty()) {
             return invalid("only tokens, certificates and machines have grants, and only roles have permissions");
         }
-        if record.key.len() != if key { KEY_BYTES } else { 0 } {
+        if record.key.len() != key_bytes {
             return invalid(format!("only a signer has a public key, of {KEY_BYTES} bytes"));
         }
         if !record.old_key.is_empty() {
             return invalid("a token gets a former secret only by its rotation");
         }
-        if grants {
+        if takes_grants {
             self.check_grants(&record.grants)?;
         }
         let listed = Permission::LISTED.map(Permission::name);
@@ -258,7 +260,7 @@ fn check_name(kind: AccessKind, name: &str) -> Result<(), Rejection> {
             invalid("a role's name has 1 to 64 lowercase letters, digits, '-', '_' or '.'")
         }
         AccessKind::Machine => check_machines(name).or_else(invalid),
-        // Others choose the names in certificates.
+        // A CA outside the cluster chooses the names in certificates, so nearly any text is allowed.
         AccessKind::Certificate if !fits || name.chars().any(char::is_control) => {
             invalid(format!("a certificate's common name has 1 to {NAME_BYTES_MAX} bytes, without control characters"))
         }

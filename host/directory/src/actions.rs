@@ -1,5 +1,5 @@
-//! What the audit log records of the directory's commands. A change of the directory and its record are one entry, so
-//! neither exists without the other.
+//! What the audit log records about each of the directory's commands. The same log entry makes a change and appends its
+//! audit record, so neither exists without the other.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,7 +10,7 @@ use telegraft_proto::internal::{
 
 use crate::{
     access::kind_name,
-    audit::{DONE, actor_name},
+    audit::{AuditEvent, DONE, actor_name},
     deployments,
     features::ClusterFeature,
     healing, restoration, resumption, rollouts, rotation, rules,
@@ -21,30 +21,32 @@ use crate::{
 /// Records a command that has changed the state from `before` to `state`, and was answered with `reply`. The reply to
 /// [`BeginAction`] becomes the number of its record.
 pub(crate) fn record(before: &State, state: &mut State, command: DirectoryCommand, time_us: u64, reply: &mut Bytes) {
-    let blank = AuditRecord { time_us, actor: command.actor, ..AuditRecord::default() };
+    let base_record = AuditRecord { time_us, actor: command.actor, ..AuditRecord::default() };
     match command.body {
         Some(Body::BeginAction(BeginAction { action, target, detail })) => {
-            let number = state.audit.append(AuditRecord { action, target, detail, ..blank });
+            let number = state.audit.append(AuditRecord { action, target, detail, ..base_record });
             *reply = AuditRecord { number, ..AuditRecord::default() }.encode_to_vec().into();
         }
         Some(Body::EndAction(end)) => state.audit.end(end.number, &end.outcome),
-        // Users and modules could push everything else out of the audit log.
-        Some(Body::EndLogins(_)) if blank.actor.is_none() => {}
+        // An ending without an actor comes from a user or a module. It is not recorded, because they could flood the
+        // log.
+        Some(Body::EndLogins(_)) if base_record.actor.is_none() => {}
         Some(Body::FollowPlan(plan)) => {
-            for (action, target, detail) in healing::describe(before, state, plan) {
+            for AuditEvent { action, target, detail } in healing::describe(before, state, plan) {
                 state.audit.append(AuditRecord {
-                    action: action.to_owned(),
+                    action,
                     target,
                     detail,
                     outcome: DONE.to_owned(),
-                    ..blank.clone()
+                    ..base_record.clone()
                 });
             }
         }
         Some(body) => {
-            if let Some((action, target, detail)) = describe(before, state, body, reply) {
-                let record = AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank };
+            if let Some(AuditEvent { action, target, detail }) = describe(before, state, body, reply) {
+                let record = AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..base_record };
                 if state.supports(ClusterFeature::Tombstones) {
+                    // A command that puts a record, and leaves the number of records unchanged, has overwritten one.
                     let count =
                         |state: &State| state.access.records.len() + state.rules.records.len() + state.webhooks.len();
                     let has_overwritten = count(state) == count(before);
@@ -60,11 +62,13 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
 }
 
 impl State {
-    /// Says who has last created, dropped or renamed the machine with this name, if that is among the audit log's recent records.
+    /// Says who has last created, dropped or renamed the machine with this name, if that is among the audit log's
+    /// recent records.
     #[must_use]
     pub fn who_changed(&self, name: &str) -> Option<String> {
+        // The detail of a rename is "to NAME", or "to NAME, which was dropped".
         let is_new_name = |record: &AuditRecord| record.detail.split([' ', ',']).nth(1) == Some(name);
-        let done = |record: &AuditRecord| match (&*record.action, record.target == name) {
+        let describe_change = |record: &AuditRecord| match (&*record.action, record.target == name) {
             ("machine.create", true) => Some("created it"),
             ("machine.restore", true) => Some("restored it"),
             ("machine.drop", true) => Some("dropped it"),
@@ -72,13 +76,14 @@ impl State {
             ("machine.rename", false) if is_new_name(record) => Some("given it this name"),
             _ => None,
         };
-        let record = self.audit.recent(|record| done(record).is_some())?;
-        Some(format!("{} has {}", actor_name(record)?, done(record)?))
+        let record = self.audit.recent(|record| describe_change(record).is_some())?;
+        Some(format!("{} has {}", actor_name(record)?, describe_change(record)?))
     }
 }
 
-/// The action, its target, and the details. `None` if the command has changed nothing, or is the hosts' own maintenance.
-fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<(String, String, String)> {
+/// Describes a successful command for the audit log. Returns `None` if the command has changed nothing, or is routine
+/// maintenance by the hosts.
+fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<AuditEvent> {
     let (action, target, detail) = match body {
         Body::FoundCluster(found) => ("cluster.create", found.name, String::new()),
         Body::AdmitHost(_) => {
@@ -91,9 +96,9 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::BalanceReplicas(_) if reply.is_empty() => return None,
         Body::BalanceReplicas(_) => ("cluster.balance", after.name.clone(), String::new()),
         Body::SetDefaultLimits(set) => ("cluster.limits", after.name.clone(), limits_detail(&set)),
-        Body::CreateMachine(create) if create.by_write => {
-            before.machine(&create.name).is_none().then(|| ("machine.create", create.name, "by a write".to_owned()))?
-        }
+        // A first write that found its machine already there has created nothing.
+        Body::CreateMachine(create) if create.by_write && before.machine(&create.name).is_some() => return None,
+        Body::CreateMachine(create) if create.by_write => ("machine.create", create.name, "by a write".to_owned()),
         Body::CreateMachine(create) if create.founder == 0 => ("machine.create", create.name, String::new()),
         Body::CreateMachine(create) => ("machine.restore", create.name, String::new()),
         Body::DropMachine(dropped) => ("machine.drop", dropped.name, String::new()),
@@ -104,13 +109,15 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::ResumeMachine(order) => {
             ("machine.resume", after.machines.get(&order.group)?.name.clone(), resumption::detail(&order))
         }
-        Body::PutAccess(record) => return Some((access_action(&record), record.name.clone(), access_detail(&record))),
+        Body::PutAccess(record) => {
+            return Some(AuditEvent::new(access_action(&record), record.name.clone(), access_detail(&record)));
+        }
         Body::RotateToken(new) => {
             ("token.rotate", new.name.clone(), rotation::detail(after.access.get(AccessKind::Token, &new.name)?))
         }
         Body::RemoveAccess(remove) => {
             let verb = if remove.kind() == AccessKind::Token { "revoke" } else { "remove" };
-            return Some((format!("{}.{verb}", kind_name(remove.kind())), remove.name, String::new()));
+            return Some(AuditEvent::new(format!("{}.{verb}", kind_name(remove.kind())), remove.name, String::new()));
         }
         Body::EndLogins(end) => ("logins.end", end.project, end.principal),
         Body::ChangeRules(change) => return Some(rules::describe(&before.rules, &change)),
@@ -127,7 +134,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::SetHold(set) => (hold_action(before, set)?, after.name.clone(), String::new()),
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
-        Body::SubmitRevision(_) | Body::ReportRevision(_) => deployments::describe(before, after)?,
+        Body::SubmitRevision(_) | Body::ReportRevision(_) => return deployments::describe(before, after),
         Body::StartRollout(_) => {
             return rollouts::describe(before, after, RolloutRecord::decode(reply.clone()).ok()?.number);
         }
@@ -144,7 +151,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         | Body::BeginAction(_)
         | Body::EndAction(_) => return None,
     };
-    Some((action.to_owned(), target, detail))
+    Some(AuditEvent::new(action, target, detail))
 }
 
 /// The host that was admitted with this reply, unless it was a member before.
@@ -153,6 +160,7 @@ fn new_member(before: &State, reply: &Bytes) -> Option<HostRecord> {
     HostRecord::decode(reply.clone()).ok().filter(is_new)
 }
 
+/// The action of a [`SetHold`] in the audit log; `None` if the command has had no effect.
 fn hold_action(before: &State, set: SetHold) -> Option<&'static str> {
     let has_effect = before.holds_new_machines != set.holds_new_machines || set.holds_all;
     has_effect.then_some(if set.holds_new_machines { "cluster.hold" } else { "cluster.release" })

@@ -1,5 +1,5 @@
-//! The audit log: numbered records of who has changed what. When it is full, the actor with the most records loses its oldest
-//! one, so that no actor can push out the records of another one that has fewer.
+//! The audit log: numbered records of who has changed what. When it is full, the actor with the most records loses its
+//! oldest one, so that no actor can push out the records of another one that has fewer.
 
 use std::{cmp::Reverse, ops::Bound, sync::Arc};
 
@@ -16,6 +16,22 @@ const TEXT_BYTES_MAX: usize = 256;
 
 /// Number of the newest records that are searched for who has made a change.
 const RECENT: usize = 1_000;
+
+/// What the audit log says about one change. The record adds the actor, the time and the outcome.
+pub(crate) struct AuditEvent {
+    /// The kind of change, such as `machine.create`.
+    pub(crate) action: String,
+    /// What was changed, such as the machine's name.
+    pub(crate) target: String,
+    /// Further details. May be empty.
+    pub(crate) detail: String,
+}
+
+impl AuditEvent {
+    pub(crate) fn new(action: impl Into<String>, target: String, detail: String) -> Self {
+        Self { action: action.into(), target, detail }
+    }
+}
 
 /// Who has made the change of a record, for people; `None` if a host did so by itself.
 pub(crate) fn actor_name(record: &AuditRecord) -> Option<String> {
@@ -44,7 +60,7 @@ impl AuditLog {
         self.records.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, record)| &**record)
     }
 
-    /// The newest record of a kind, if it is among the recent ones.
+    /// The newest record for which `is_wanted` holds. Only the newest [`RECENT`] records are searched.
     pub(crate) fn recent(&self, is_wanted: impl Fn(&AuditRecord) -> bool) -> Option<&AuditRecord> {
         self.records.values().rev().take(RECENT).map(|record| &**record).find(|record| is_wanted(record))
     }
@@ -57,7 +73,7 @@ impl AuditLog {
         for text in of_actor.chain([action, target, detail]) {
             *text = cut(text, TEXT_BYTES_MAX).to_owned();
         }
-        // Before the new one is added, which must stay: the next number follows from it.
+        // Evict before inserting. The new record must not be evicted, because the next number is derived from it.
         if self.records.len() >= AUDIT_RECORDS_MAX {
             self.remove_one();
         }
@@ -71,7 +87,7 @@ impl AuditLog {
         self.records.insert(record.number, Arc::new(record));
     }
 
-    /// Removes the oldest record of the actors with the most.
+    /// Removes the oldest record of the actor with the most records. Among such actors, the oldest record of all goes.
     fn remove_one(&mut self) {
         let largest = self.by_actor.iter().min_by_key(|(_, numbers)| (Reverse(numbers.len()), numbers.get_min()));
         let Some((actor, numbers)) = largest else { return };

@@ -1,5 +1,6 @@
-//! The active hosts, ordered by zone and votes. Owns which of them is the best for one more replica, and which move is the best.
-//! A choice looks only at the host with the fewest votes in each zone, so it takes no longer in a larger cluster.
+//! The candidates for a replica: the active hosts, ordered by zone and by their number of votes. A host's *votes* are
+//! the groups in which it should be a voter. This file chooses the best host for one more replica, and the best move of
+//! one. A choice looks only at the host with the fewest votes in each zone, so it takes no longer in a larger cluster.
 //!
 //! The choices are part of the directory's state, so every release must make the same ones.
 
@@ -15,14 +16,16 @@ use crate::state::State;
 #[derive(Clone, Copy)]
 struct Candidate {
     id: NodeId,
-    /// Position of its zone.
+    /// The position of the host's zone in [`Candidates::zones`].
     zone: usize,
     votes: i64,
 }
 
+/// The active hosts with their zones and votes, while replicas are being placed.
 pub(crate) struct Candidates {
     hosts: BTreeMap<NodeId, Candidate>,
-    /// The votes and ids of each zone's hosts, without the lost ones: these keep their replicas here, but get no more.
+    /// The votes and ids of each zone's hosts that may get replicas. Lost hosts are normally left out: they keep the
+    /// replicas that they have, but get no more.
     zones: Vec<BTreeSet<(i64, NodeId)>>,
 }
 
@@ -30,9 +33,10 @@ impl Candidates {
     pub(crate) fn of(state: &State) -> Self {
         let mut positions = BTreeMap::new();
         let mut zones = Vec::<Vec<_>>::new();
-        // Two voters would both be needed, also after a lost host has returned. So as many lost hosts are offered as make three.
-        let lacking = (3 + state.lost_hosts.len()).saturating_sub(state.active().count());
-        let is_offered = |id| state.lost_hosts.iter().skip(lacking).all(|lost| *lost != id);
+        // A machine with only two voters would need both, even after a lost host has returned. So if fewer than three
+        // hosts are left, enough of the lost hosts are offered to make three.
+        let lost_hosts_needed = (3 + state.lost_hosts.len()).saturating_sub(state.active().count());
+        let is_offered = |id| state.lost_hosts.iter().skip(lost_hosts_needed).all(|lost| *lost != id);
         let hosts = state.active().map(|host| {
             let zone = *positions.entry(&host.zone).or_insert(zones.len());
             let votes = state.loads.get(&host.id).map_or(0, |votes| *votes as i64);
@@ -74,7 +78,8 @@ impl Candidates {
         }
     }
 
-    /// The best host for one more voter: one that is not `down`, in the zone with the fewest `voters`, with the fewest votes.
+    /// The best host for one more voter. It prefers, in this order: a host that is not `down`, the zone with the fewest
+    /// `voters`, the fewest votes, and the lowest id. `None` if no host is free.
     pub(crate) fn best_addition(&self, voters: &[NodeId], down: &[NodeId]) -> Option<NodeId> {
         let present = self.among(voters);
         let best = |avoided: &[NodeId]| {
@@ -83,17 +88,20 @@ impl Candidates {
         best(down).or_else(|| best(&[])).map(|host| host.id)
     }
 
-    /// The best move of one of these voters: into another zone, or else the one that evens out the votes the most. `None` if none
-    /// is better than no move. The `avoided` hosts get nothing.
+    /// The best move of one of these voters, as `(from, to)`: a move that leaves fewer voters in one zone, or else the
+    /// move that evens out the hosts' votes the most. `None` if no move is an improvement. No `avoided` host is a
+    /// target.
     pub(crate) fn best_move(&self, voters: &[NodeId], avoided: &[NodeId]) -> Option<(NodeId, NodeId)> {
         let present = self.among(voters);
-        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
+        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ
+        // before it.
         let gains = |(from, to): (&Candidate, Candidate)| {
             let zones =
                 if from.zone == to.zone { 0 } else { in_zone(&present, from.zone) - 1 - in_zone(&present, to.zone) };
             (zones, from.votes - to.votes, from.id, Reverse(to.id))
         };
         let pairs = self.lightest(voters, avoided).flat_map(|to| present.iter().map(move |from| (from, to)));
+        // If the hosts differ by only one vote, a move would merely reverse the imbalance.
         let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
         best.map(|(_, _, from, Reverse(to))| (from, to))
     }
@@ -135,7 +143,8 @@ mod tests {
         };
         let (present, free): (Vec<_>, Vec<_>) = state.active().partition(|host| voters.contains(&host.id));
         let pairs = present.iter().flat_map(|from| free.iter().map(move |to| (*from, *to)));
-        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
+        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ
+        // before it.
         let gains = |(from, to): (&Arc<HostRecord>, &Arc<HostRecord>)| {
             let zones = others_in_zone(&from.zone, from.id) as i64 - others_in_zone(&to.zone, from.id) as i64;
             (zones, votes(from) as i64 - votes(to) as i64, from.id, Reverse(to.id))

@@ -1,5 +1,5 @@
-//! The names of the members' peer certificates. A member keeps its name as long as it is one, and no two members have the
-//! same, so that a certificate proves which member its holder is.
+//! The common names in the members' peer certificates. A host keeps its name as long as it is a member, and no two
+//! members have the same name, so a certificate proves which member its holder is.
 
 use telegraft_ports::{Code, Rejection};
 use telegraft_raft::NodeId;
@@ -14,19 +14,22 @@ impl State {
     }
 }
 
-/// The name to record for host `id`, which has presented `name`. A host without TLS presents an empty one.
+/// The certificate name to record for host `id`, which has presented `name`. A host without TLS presents an empty name,
+/// and keeps the recorded one. Refuses a name that differs from the recorded one, or that another member has.
 pub(crate) fn name_to_record(state: &State, id: NodeId, name: &str) -> Result<String, Rejection> {
     let recorded = state.hosts.get(&id).map_or("", |known| known.certificate_name.as_str());
-    let message = match state.holder_of_certificate(name) {
-        _ if name.is_empty() || name == recorded => return Ok(recorded.to_owned()),
-        _ if !recorded.is_empty() => {
-            format!("the certificate of host {id} must have the name `{recorded}`, not `{name}`")
-        }
-        Some(holder) => format!(
+    if name.is_empty() || name == recorded {
+        return Ok(recorded.to_owned());
+    }
+    let message = if !recorded.is_empty() {
+        format!("the certificate of host {id} must have the name `{recorded}`, not `{name}`")
+    } else if let Some(holder) = state.holder_of_certificate(name) {
+        format!(
             "the certificate with the name `{name}` is that of host {holder}: give this host one with another name. If it \
              was host {holder} and its data is lost, run `telegraft cluster replace {holder}`"
-        ),
-        None => return Ok(name.to_owned()),
+        )
+    } else {
+        return Ok(name.to_owned());
     };
     Err(Rejection::module(Code::FailedPrecondition, message))
 }

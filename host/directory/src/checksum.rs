@@ -1,13 +1,14 @@
-//! The checksum of the directory's file: the sum of the hashes of all rows and of the tables' definitions. So it notices a row
-//! that is changed, lost or outdated, and a commit updates it in the time that its changes take.
+//! The checksum of the directory's file: the sum of the hashes of all rows and of the tables' definitions. So it
+//! notices a row that is changed, lost or outdated, and a commit updates it in the time that its changes take.
 //!
-//! A hash is the first 16 bytes of the SHA-256 of the table's name and the row's values. Each value is a byte for its type, its
-//! length as `u64`, and its bytes. Numbers are big-endian, and the sum wraps.
+//! A hash is the first 16 bytes of the SHA-256 of the table's name and the row's values. Each value is a byte for its
+//! type, its length as `u64`, and its bytes. Numbers are big-endian, and the sum wraps.
 //!
-//! A new file has the checksum NULL, and the next start computes it. The trigger's definition counts in the sum of every file.
+//! A new file has the checksum NULL, and the next start computes it. The trigger's definition counts in the sum of
+//! every file.
 //!
-//! The rows of the tables that later feature levels add have a sum of their own in `rules_checksum`, which has no row before
-//! the first of them.
+//! The rows of the tables that later feature levels add have a sum of their own in `rules_checksum`, which has no row
+//! before the first of them.
 
 use rusqlite::{Connection, OptionalExtension as _, Params, ToSql, types::ValueRef};
 use telegraft_ports::Digest;
@@ -18,22 +19,40 @@ const SCHEMA: &str = "
     CREATE TRIGGER IF NOT EXISTS unchecked AFTER INSERT ON head BEGIN UPDATE checksum SET sum = NULL; END;
 ";
 
-/// The tables whose rows count. A version that adds one must give it a checksum of its own, or this version would take its file
-/// for a damaged one.
+/// The tables whose rows count in the main checksum. A table that a later version adds must not count in it, or older
+/// versions would take the file for a damaged one.
 const TABLES: [&str; 9] = ["head", "writer", "hosts", "machines", "modules", "retired", "access", "audit", "webhooks"];
 
 /// The tables that count in `rules_checksum`.
 const LATER_TABLES: &[&str] = &["rules", "templates", "rollouts", "endings", "revisions", "logins"];
 
+/// A table of the directory's file.
+#[derive(Clone, Copy)]
+pub(crate) struct Table<'t> {
+    pub(crate) name: &'t str,
+    /// The column with the primary key.
+    pub(crate) key_column: &'t str,
+}
+
+impl<'t> Table<'t> {
+    /// A table whose primary key is the column `id`.
+    pub(crate) fn keyed_by_id(name: &'t str) -> Self {
+        Self { name, key_column: "id" }
+    }
+}
+
 /// The checksum of a file's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checksum {
+    /// The sum over [`TABLES`] and their definitions.
     sum: u128,
+    /// The sum over the rows of [`LATER_TABLES`].
     of_rules: u128,
 }
 
 impl Checksum {
-    /// Reads the whole file. Returns its checksum; `None` if another one is stored. A file without one gets it.
+    /// Computes the checksum of the whole file, and returns it. Returns `None` if it differs from the stored checksum,
+    /// which means that the file is damaged. If no checksum is stored yet, the computed one is stored.
     pub(crate) fn verify(file: &Connection) -> rusqlite::Result<Option<Self>> {
         let transaction = file.unchecked_transaction()?;
         let exists = "SELECT 1 FROM sqlite_schema WHERE name = 'checksum'";
@@ -60,15 +79,17 @@ impl Checksum {
         }
     }
 
-    /// Lets `write` add, change or delete the row of `table` whose `column` is `key`, and counts the difference.
+    /// Lets `write` add, change or delete the row of `table` with this `key`, and updates the checksum by the
+    /// difference.
     pub(crate) fn change(
         &mut self,
         file: &Connection,
-        (table, column): (&str, &str),
+        table: Table<'_>,
         key: &dyn ToSql,
         write: impl FnOnce() -> rusqlite::Result<usize>,
     ) -> rusqlite::Result<()> {
-        let select = format!("SELECT * FROM {table} WHERE {column} = ?1");
+        let Table { name: table, key_column } = table;
+        let select = format!("SELECT * FROM {table} WHERE {key_column} = ?1");
         let before = sum_of(file, table, &select, [key])?;
         write()?;
         let sum = if LATER_TABLES.contains(&table) { &mut self.of_rules } else { &mut self.sum };

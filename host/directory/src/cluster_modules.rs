@@ -49,7 +49,9 @@ impl State {
     pub fn kept_modules(&self) -> impl Iterator<Item = (&str, &ClusterModule)> {
         let of_templates = self.templates.values().filter_map(|one| Some((&*one.machines, one.module.as_ref()?)));
         of_templates.chain(self.rollouts.values().flat_map(|rollout| {
-            let own = rollout.module.as_ref().filter(|_| rollout.is_open() && rollout.back.is_none());
+            // Only a rollout that still moves forward needs its own module.
+            let needs_module = rollout.is_open() && rollout.back.is_none();
+            let own = if needs_module { rollout.module.as_ref() } else { None };
             let replaced = rollout.templates.iter().filter_map(|one| Some((&*one.machines, one.module.as_ref()?)));
             own.map(|module| (&*rollout.machines, module)).into_iter().chain(replaced)
         }))
@@ -70,11 +72,16 @@ impl State {
         uploaded.chain(kept).filter(|(_, other)| ***other == digest.0).map(|(machines, _)| machines)
     }
 
-    /// Ends the retirement of a module that a record is about to name. Refuses one that the directory lacks.
+    /// Marks a module as in use, because a record is about to name it: a retired module is no longer retired. Refuses a
+    /// module that the directory does not have completely.
     pub(crate) fn claim_module(&mut self, digest: &[u8]) -> Result<(), Rejection> {
         let stored = Digest::try_from(digest).ok().and_then(|digest| self.modules.get_mut(&digest));
-        let lacks = || Rejection::module(Code::NotFound, "the cluster no longer has this module: upload it again");
-        stored.filter(|module| module.is_complete()).ok_or_else(lacks)?.retired = 0;
-        Ok(())
+        match stored {
+            Some(module) if module.is_complete() => {
+                module.retired = 0;
+                Ok(())
+            }
+            _ => Err(Rejection::module(Code::NotFound, "the cluster no longer has this module: upload it again")),
+        }
     }
 }

@@ -80,7 +80,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::PauseHealing(pause) => Ok(healing::pause(state, pause)),
         Body::SetDefaultLimits(set) => {
             let limits = state.default_limits.get_or_insert_default();
-            // Fields that are 0 are not encoded, so they stay.
+            // Merging an encoded message sets only the fields that it contains.
             limits.merge(&*set.encode_to_vec()).ok()?;
             Ok(limits.encode_to_vec().into())
         }
@@ -107,20 +107,22 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
     })
 }
 
-/// Refuses a command that comes before the cluster exists, or after the revision of which it is a step.
+/// Refuses a command that arrives before the cluster exists. Also refuses a step of a revision that is no longer being
+/// deployed. `fence` names the revision of which the command is a step, if any.
 fn check_turn(state: &State, body: &Body, fence: Option<&RevisionFence>) -> Result<(), Rejection> {
     if state.cluster_id.is_empty() && !matches!(body, Body::FoundCluster(_)) {
         return refuse(Code::FailedPrecondition, "the cluster has not been created");
     }
     match fence.filter(|fence| !state.takes_steps_of(&fence.project, fence.number)) {
-        // What has begun in time gets its outcome.
+        // An action that began in time may still record its outcome in the audit log.
         Some(fence) if !matches!(body, Body::EndAction(_)) => Err(deployments::ended(fence)),
         _ => Ok(()),
     }
 }
 
 fn put_access(state: &mut State, record: AccessRecord) -> Outcome {
-    // Hosts of an earlier release refuse a permission that they do not know, so all must.
+    // Hosts of an earlier release refuse a permission that they do not know. All replicas must reach the same result,
+    // so this host refuses it too until the cluster's level allows it.
     let is_early =
         |known: &Permission| known.level() > state.level && record.permissions.contains(&known.name().into());
     if let Some(early) = Permission::LISTED.into_iter().find(is_early) {
@@ -141,6 +143,8 @@ fn end_logins(state: &mut State, end: EndLogins) -> Outcome {
     Ok(Bytes::new())
 }
 
+/// Creates the cluster, with the directory's own group and the machine `main`. At first the founder is their only
+/// voter, and the other hosts are only invited.
 fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
     let FoundCluster { cluster_id, name, hosts, founder } = found;
     if !state.cluster_id.is_empty() {
@@ -148,14 +152,16 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
     }
     // This version's own level must not count: a host that joins later replays this command with another version.
     let level = hosts.iter().find(|host| host.id == founder).map_or(0, |host| host.level);
-    (state.cluster_id, state.name, state.level) = (cluster_id, name, level);
+    state.cluster_id = cluster_id;
+    state.name = name;
+    state.level = level;
     for host in hosts {
-        let joins = if host.id == founder { HostState::Active } else { HostState::Invited };
-        state.put_host(HostRecord { state: joins.into(), ..host });
+        let host_state = if host.id == founder { HostState::Active } else { HostState::Invited };
+        state.put_host(HostRecord { state: host_state.into(), ..host });
     }
     let first_voters = vec![founder];
     let voters = vec![founder];
-    let system = MachineRecord {
+    let directory = MachineRecord {
         group: DIRECTORY_GROUP,
         replicas: DIRECTORY_REPLICAS,
         first_voters: first_voters.clone(),
@@ -172,7 +178,7 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
         ..MachineRecord::default()
     };
     state.last_group = MAIN_GROUP;
-    state.put_machine(system);
+    state.put_machine(directory);
     state.put_machine(main);
     Ok(Bytes::new())
 }
@@ -203,23 +209,27 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
         Some(known) => known.id,
         None => new_member(state, &host)?,
     };
-    let before = state.hosts.get(&id).map_or(HostState::Invited, |known| known.state());
-    let now = if before == HostState::Invited { HostState::Active } else { before };
+    let old_state = state.hosts.get(&id).map_or(HostState::Invited, |known| known.state());
+    let new_state = if old_state == HostState::Invited { HostState::Active } else { old_state };
     let certificate_name = name_to_record(state, id, &host.certificate_name)?;
-    let record = HostRecord { id, state: now.into(), certificate_name, ..host };
+    let record = HostRecord { id, state: new_state.into(), certificate_name, ..host };
     let reply = record.encode_to_vec();
     state.put_host(record);
-    if now != before {
+    if new_state != old_state {
         healing::note_join(state, id);
-        let filled = state.vacancies().next();
-        filled.into_iter().for_each(|id| end_vacancy(state, id));
+        // The new member fills one vacancy, if a replaced host has left any.
+        let vacancy = state.vacancies().next();
+        if let Some(replaced_id) = vacancy {
+            end_vacancy(state, replaced_id);
+        }
         place_all(state);
     }
     state.raise_level(state.lowest_level());
     Ok(reply.into())
 }
 
-/// The id for a host with an unknown data folder.
+/// Chooses the id for a host whose data folder is unknown: that of an invited host with the same id or address, the id
+/// that the host requests, or the next free one. Refuses a host that has the id or an address of an existing member.
 fn new_member(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
     if let Some(named) = state.host(host.id) {
         return match named.state() {
@@ -227,9 +237,9 @@ fn new_member(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
             _ => refuse(Code::FailedPrecondition, lost(named.id, "has that id")),
         };
     }
-    let same =
+    let shares_address =
         |known: &HostRecord| known.peer_address == host.peer_address || known.client_address == host.client_address;
-    match state.present().find(|known| same(known)) {
+    match state.present().find(|known| shares_address(known)) {
         Some(known) if known.state() == HostState::Invited => Ok(known.id),
         Some(known) => refuse(Code::FailedPrecondition, lost(known.id, "has that address")),
         None if host.id > HOST_ID_MAX => {
@@ -241,6 +251,8 @@ fn new_member(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
     }
 }
 
+/// The message for a host that claims to be member `id`, but has another data folder. `why` says what they have in
+/// common.
 fn lost(id: NodeId, why: &str) -> String {
     format!(
         "host {id} {why}, and another data folder. If its data is lost, run `telegraft cluster replace {id}`: then this host \
@@ -248,6 +260,7 @@ fn lost(id: NodeId, why: &str) -> String {
     )
 }
 
+/// Drains, resumes or removes a host, and places the replicas again.
 fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
     let id = set.host_id;
     let Some(host) = state.hosts.get(&id) else {
@@ -256,7 +269,7 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
     };
     let from = host.state();
     let to = set.state();
-    let others = state.active().any(|host| host.id != id);
+    let has_other_active_host = state.active().any(|host| host.id != id);
     match (from, to) {
         (_, HostState::Unspecified | HostState::Invited) => {
             return refuse(Code::InvalidArgument, "a host can be made active, draining or removed");
@@ -268,7 +281,7 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         (HostState::Invited, HostState::Active | HostState::Draining) => {
             return refuse(Code::FailedPrecondition, format!("host {id} has not joined yet"));
         }
-        (_, HostState::Draining | HostState::Removed) if from != HostState::Removed && !others => {
+        (_, HostState::Draining | HostState::Removed) if from != HostState::Removed && !has_other_active_host => {
             return refuse(
                 Code::FailedPrecondition,
                 format!("host {id} is the only active one: no other host could take over its replicas"),
@@ -277,9 +290,9 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         _ => {}
     }
     if from != to {
-        state
-            .changed_since(id, &set.active)
-            .map_or(Ok(()), |other| refuse(Code::Aborted, state.changed_by_another(other)))?;
+        if let Some(changed_id) = state.changed_since(id, &set.active) {
+            return refuse(Code::Aborted, state.changed_by_another(changed_id));
+        }
         let is_vacant = set.replaces && from != HostState::Invited && needs_every_host(state);
         let host = HostRecord { state: to.into(), is_vacant, ..HostRecord::clone(host) };
         state.put_host(host);
@@ -288,13 +301,16 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         }
         place_all(state);
     } else if !set.replaces {
+        // The host already has this state. Removing a replaced host gives up its vacancy, and resuming a lost host lets
+        // it get replicas again.
         end_vacancy(state, id);
         healing::take_back(state, id);
     }
     Ok(Bytes::new())
 }
 
-/// Whether the directory would have fewer voters with one host less, or already has for lack of a host.
+/// Whether the directory's group would have fewer voters with one host less, or already lacks a voter because of a
+/// vacancy.
 fn needs_every_host(state: &State) -> bool {
     let hosts = state.present().filter(|host| host.state() != HostState::Invited).count();
     let voters = |hosts| voters_of(DIRECTORY_REPLICAS as usize, hosts);
@@ -307,6 +323,11 @@ fn end_vacancy(state: &mut State, id: NodeId) {
     }
 }
 
+/// Creates a machine, chooses its hosts, and replies with its record.
+///
+/// A `founder` other than 0 means that the machine is restored from a backup, whose files that host has. `by_write`
+/// means that a client's first write creates the machine from a template. Several such writes may race, so an existing
+/// machine is then no error.
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let CreateMachine {
         name,
@@ -328,11 +349,12 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
         }
         replicas = state.check_first_write(&name)?.replicas;
     }
-    if founder != 0 && state.host(founder).is_none() {
+    let is_restore = founder != 0;
+    if is_restore && state.host(founder).is_none() {
         return refuse(Code::NotFound, format!("there is no host {founder}, which has the backup's files"));
     }
     let is_active = |id| state.hosts.get(&id).is_some_and(|host| host.state() == HostState::Active);
-    if founder != 0 && !is_active(founder) {
+    if is_restore && !is_active(founder) {
         return refuse(
             Code::FailedPrecondition,
             format!("host {founder} gets no replicas: restore through another host"),
@@ -344,6 +366,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     if state.machine(&name).is_some() {
         return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
     }
+    // `machines` also has the directory's own record, which does not count against the limit.
     if state.machines.len() > MACHINES_MAX && !state.is_unlimited {
         return refuse(
             Code::ResourceExhausted,
@@ -354,17 +377,18 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     state.last_group = group;
     let replicas = if replicas == 0 { REPLICAS_DEFAULT } else { replicas };
     // The host with the backup's files keeps the replica that it begins with.
-    let voters = if founder == 0 { Vec::new() } else { vec![founder] };
-    let takes_module = founder == 0 && !own_module && state.template_module(&name).is_some();
-    let limits_after = if founder == 0 || state.templates.is_empty() { 0 } else { state.index };
-    let needs_release = state.supports(ClusterFeature::Holds) && (founder != 0 || state.holds_new_machines);
+    let voters = if is_restore { vec![founder] } else { Vec::new() };
+    let takes_module = !is_restore && !own_module && state.template_module(&name).is_some();
+    // A restored machine keeps its backup's limits: it takes only those that templates set from now on.
+    let limits_after = if is_restore && !state.templates.is_empty() { state.index } else { 0 };
+    let needs_release = state.supports(ClusterFeature::Holds) && (is_restore || state.holds_new_machines);
     let former_names = former_names::newest(former_names, &name);
     let machine =
         MachineRecord { group, name, replicas, restored, voters, source, former_names, ..MachineRecord::default() };
     state.put_machine(MachineRecord { takes_module, limits_after, alarm_hold, needs_release, ..machine });
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
-    let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
+    let first_voters = if is_restore { vec![founder] } else { placed.voters.clone() };
     let awaits_copies = !placed.voters_so_far.is_empty();
     let voters_ever = if state.supports(ClusterFeature::Healing) { placed.voters.clone() } else { Vec::new() };
     let machine = MachineRecord { first_voters, awaits_copies, voters_ever, ..MachineRecord::clone(placed) };
@@ -395,7 +419,8 @@ fn drop_machine(state: &mut State, dropped: &DropMachine) -> Outcome {
     Ok(Bytes::new())
 }
 
-/// The group of the machine that is to be renamed, and the fences that are needed: first that of the machine which it replaces.
+/// The group of the machine that is to be renamed, and the fences that are needed: first that of the machine which it
+/// replaces.
 fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), Rejection> {
     let RenameMachine { name, to, replace, .. } = rename;
     let group = find(state, name)?;
@@ -412,6 +437,7 @@ fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), 
     Ok((group, sealing::needed(state, &[to, name])))
 }
 
+/// Renames a machine, and replies with its record. A machine that already has the new name is dropped.
 fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
     let (group, needed) = check_rename(state, &rename)?;
     let RenameMachine { to, sealed, .. } = rename;
@@ -424,7 +450,9 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
         state.drop_machine(old);
     }
     state.follow_rename(&machine, &to);
+    // A machine that replaces `main` gets as many replicas as `main` always has.
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
+    // The machine does not take the limits that the templates of its new name have set before now.
     let limits_after = if state.templates.is_empty() { machine.limits_after } else { state.index };
     let webhooks = webhooks::kept_as(state, &machine, &to);
     state.put_machine(MachineRecord { name: to, replicas, limits_after, webhooks, ..machine });
@@ -439,14 +467,15 @@ fn is_main(state: &State, group: u64) -> bool {
     state.machine(MAIN_NAME).is_some_and(|main| main.group == group)
 }
 
-/// Stores a chunk of a module. Two hosts may store the same module at the same time.
+/// Records that a chunk of a module is stored. Two hosts may store the same module at the same time, so a chunk that is
+/// already there is no error.
 fn store_module(state: &mut State, chunk: &StoreModule) -> Outcome {
     let Ok(digest) = Digest::try_from(&*chunk.digest) else {
         return refuse(Code::InvalidArgument, "a module's digest has 32 bytes");
     };
-    let begun = StoredModule { size: chunk.size, stored: 0, first: state.index, retired: 0 };
+    let empty_module = StoredModule { size: chunk.size, stored: 0, first: state.index, retired: 0 };
     // Whoever stores a retired module needs it.
-    let module = StoredModule { retired: 0, ..state.modules.get(&digest).copied().unwrap_or(begun) };
+    let module = StoredModule { retired: 0, ..state.modules.get(&digest).copied().unwrap_or(empty_module) };
     let StoredModule { size, stored, .. } = module;
     if chunk.offset < stored {
         state.modules.insert(digest, module);
@@ -466,13 +495,17 @@ fn store_module(state: &mut State, chunk: &StoreModule) -> Outcome {
     Ok(Bytes::new())
 }
 
-/// Retires a module, or removes a retired one.
+/// Removes a module in two steps. A command with `retired` 0 retires the module. A second command names the index of
+/// that retirement, and removes the module unless it was needed again in between. A module that the cluster keeps is
+/// left alone.
 fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
     let Ok(digest) = Digest::try_from(&*remove.digest) else {
         return refuse(Code::InvalidArgument, "a module's digest has 32 bytes");
     };
-    let unkept = state.modules.get(&digest).filter(|_| !state.keeps_module(&digest));
-    let Some(module) = unkept.copied() else { return Ok(Bytes::new()) };
+    let Some(module) = state.modules.get(&digest).copied() else { return Ok(Bytes::new()) };
+    if state.keeps_module(&digest) {
+        return Ok(Bytes::new());
+    }
     match remove.retired {
         0 if module.retired == 0 => {
             state.modules.insert(digest, StoredModule { retired: state.index, ..module });
@@ -517,8 +550,12 @@ impl State {
     pub fn unknown_machine(&self, name: &str) -> String {
         // The search takes time in proportion to the name's length, which a client chooses.
         let name = telegraft_ports::cut(name, NAME_BYTES_MAX + 1);
-        let like = self.names_like(name, SUGGESTIONS_MAX);
-        let hint = if like.is_empty() { String::new() } else { format!("; did you mean {}?", like.join(" or ")) };
+        let similar_names = self.names_like(name, SUGGESTIONS_MAX);
+        let hint = if similar_names.is_empty() {
+            String::new()
+        } else {
+            format!("; did you mean {}?", similar_names.join(" or "))
+        };
         format!("there is no machine {name}{hint}")
     }
 }

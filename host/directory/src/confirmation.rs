@@ -1,6 +1,9 @@
-//! What other crates can read of the records that grant access: tokens, grants, roles, signers, destinations and secrets. A host's
-//! copy may be outdated, so [`Access`] and [`Rules`] need a [`Confirmation`]. Without one, a host can only find out whether it
-//! needs one, notice changes, and list records for operators.
+//! Controls how other crates read the records that grant access: tokens, grants, roles, signers, destinations and
+//! secrets.
+//!
+//! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading [`Access`]
+//! and [`Rules`] requires a [`Confirmation`]. Without one, a host can only find out whether it needs one, notice
+//! changes, and list records for operators.
 
 use telegraft_proto::internal::{AccessKind, AccessRecord, Login, Rule, RuleKind};
 use telegraft_raft::Index;
@@ -17,20 +20,22 @@ use crate::{
 pub struct Confirmation(u64);
 
 impl Confirmation {
-    /// Vouches for one that began at this time. Only the host's `Confirmations` may do that, which a test checks.
+    /// Creates the proof for a confirmation that began at this time. Only the host's `Confirmations` may call this,
+    /// which a test checks.
     #[must_use]
     pub fn vouch(began_us: u64) -> Self {
         Self(began_us)
     }
 
-    /// When it began, in microseconds of the host's boot clock.
+    /// When the confirmation began, in microseconds of the host's boot clock.
     #[must_use]
     pub fn began_us(self) -> u64 {
         self.0
     }
 }
 
-/// The records of one state, which can only be compared with those of a later one.
+/// Remembers the access records and rules of one state, to notice cheaply whether a later state has changed them. It
+/// does not let anyone read them.
 #[derive(Default)]
 pub struct Edition(Access, Rules);
 

@@ -1,12 +1,14 @@
-//! The voters that a restored machine has so far. It begins as a group of one, and its leader reports the voters that join.
-//! Owns when such a machine has enough of them to take clients' writes.
+//! The voters that a restored machine has so far. Such a machine begins as a group of one, and its leader reports the
+//! voters that join. This file decides when the machine has enough voters to accept clients' writes.
 
 use telegraft_proto::internal::{MachineRecord, ReportVoters};
 use telegraft_raft::NodeId;
 
 use crate::{features::ClusterFeature, state::State};
 
-/// The `voters_so_far` of a machine that is to have `wanted` voters from now on.
+/// The value of `voters_so_far` for a machine that is to have `wanted` voters from now on. When a restored machine
+/// begins to grow, the list starts with its present voters. An empty list means that the machine is not waiting for
+/// any.
 pub(crate) fn voters_so_far(state: &State, machine: &MachineRecord, wanted: usize) -> Vec<NodeId> {
     let grows =
         state.supports(ClusterFeature::RestoredCopies) && !machine.restored.is_empty() && machine.voters.len() < wanted;
@@ -15,19 +17,19 @@ pub(crate) fn voters_so_far(state: &State, machine: &MachineRecord, wanted: usiz
 
 /// A machine's record after a report of its leader. `None` if that changes nothing.
 ///
-/// The machine takes writes when it has all voters. It does not wait for hosts that are down, if the others are a majority:
-/// a write then has as many copies as that of any other machine.
+/// The machine takes writes when it has all voters. It does not wait for hosts that are down, if the others are a
+/// majority: a write then has as many copies as that of any other machine.
 #[must_use]
 pub fn after_report(machine: &MachineRecord, report: &ReportVoters) -> Option<MachineRecord> {
     if machine.voters_so_far.is_empty() {
         return None;
     }
-    let has = report.voters.len();
-    let wanted = machine.voters.len();
-    let is_enough = has >= wanted || (report.others_are_down && has > wanted / 2);
-    let voters_so_far = if has >= wanted { Vec::new() } else { report.voters.clone() };
+    let voter_count = report.voters.len();
+    let wanted_count = machine.voters.len();
+    let is_enough = voter_count >= wanted_count || (report.others_are_down && voter_count > wanted_count / 2);
+    let voters_so_far = if voter_count >= wanted_count { Vec::new() } else { report.voters.clone() };
     let after = MachineRecord { voters_so_far, awaits_copies: machine.awaits_copies && !is_enough, ..machine.clone() };
-    (has > 0 && after != *machine).then_some(after)
+    (voter_count > 0 && after != *machine).then_some(after)
 }
 
 /// Records a report.

@@ -1,8 +1,9 @@
-//! How the deployment of a revision begins and ends. Owns that a project has one at a time, and that no step of it counts once
-//! it has ended.
+//! How the deployment of a revision begins and ends. A project deploys one revision at a time, and the directory
+//! refuses every step of a revision whose deployment has ended.
 //!
-//! A revision that defers machines ends in two parts. It is done when all others have it, and the next one may follow. Until one
-//! does, it *owes* the deferred machines, and its steps still count.
+//! A revision that defers machines ends in two parts. It is done when all other machines have it, and the next revision
+//! may then be submitted. Until that happens, the revision *owes* the deferred machines, and its steps are still
+//! accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +16,11 @@ use telegraft_proto::{
         Actor, AuditRecord, ChangeRollout, ReportRevision, RevisionFence, RevisionRecord, RevisionRun, RolloutRecord,
         SubmitRevision, rollout_record,
     },
-    v1::{OwedMachine, Project, Revision, RevisionProgress, revision::Kind, revision_progress::State as Standing},
+    v1::{OwedMachine, Project, Revision, RevisionProgress, revision::Kind, revision_progress::State as RevisionState},
 };
 
 use crate::{
+    audit::AuditEvent,
     features::ClusterFeature,
     projects::union,
     revisions::{self, BYTES_MAX, REVISION_BYTES_MAX, decoded, deployment_of},
@@ -28,7 +30,8 @@ use crate::{
 
 /// Maximum length of each text of a revision's progress, in bytes. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 8 << 10;
-/// The same for the reason of each owed machine. Those of a thousand machines fit into one entry.
+/// Maximum length of the reason why a machine is still owed, in bytes. The reasons of a thousand machines fit into one
+/// entry.
 pub const OWED_REASON_BYTES_MAX: usize = 640;
 
 fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
@@ -40,7 +43,9 @@ pub(crate) fn ended(RevisionFence { project, number }: &RevisionFence) -> Reject
     Rejection::module(Code::Aborted, format!("revision {number} of {project} is no longer being deployed"))
 }
 
-/// Stores a revision, and claims what it is to change. The reply is the revision.
+/// Stores a new revision as running, and claims for its project the machines and records that it will change. The reply
+/// is the revision with its number. `expected` is the number of the newest revision that the submitter has planned
+/// against.
 pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option<Actor>) -> Outcome {
     let SubmitRevision { project: name, expected, revision, owned, sealed } = submitted;
     if !state.supports(ClusterFeature::Revisions) {
@@ -55,6 +60,7 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
         revision = Revision { deferred: Vec::new(), allow_edited_migrations: false, ..revision };
     }
     let kept = state.revisions(&name);
+    // A retry of a submission has the same id, and gets the same reply.
     if let Some(same) = kept.iter().find(|one| one.id != 0 && one.id == revision.id) {
         return Ok(same.encode_to_vec().into());
     }
@@ -74,7 +80,7 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
         return refuse(Code::AlreadyExists, why);
     }
     revision.number = last.saturating_add(1);
-    revision.progress.get_or_insert_default().set_state(Standing::Running);
+    revision.progress.get_or_insert_default().set_state(RevisionState::Running);
     let mut next = state.clone();
     next.put_project(&claim)?;
     next.add_revision(&name, &revision, Some(RevisionRun { actor, sealed }));
@@ -88,7 +94,8 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     Ok(revision.encode_to_vec().into())
 }
 
-/// Checks the size of a new revision, and that the cluster has its files. Those of a `kept` one may be only in its machines.
+/// Checks the size of a new revision, and that the cluster has its modules and its page. Files that one of the `kept`
+/// revisions already names are not checked, because such a module may exist only in the machines that run it.
 fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Result<(), Rejection> {
     if revision.encoded_len() > REVISION_BYTES_MAX {
         let message = format!("a revision has at most {} KiB: give its machines a prefix", REVISION_BYTES_MAX >> 10);
@@ -101,13 +108,13 @@ fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Resul
     }
 }
 
-/// Notes the progress of a revision, or its cancellation.
+/// Records the progress that the driver of a revision reports, or the revision's cancellation.
 pub(crate) fn report(state: &mut State, ReportRevision { project, number, progress }: ReportRevision) -> Outcome {
     let takes_steps = state.takes_steps_of(&project, number);
     let record = if takes_steps { state.revision_record(&project, number).cloned() } else { None };
     let Some(record) = record else { return Err(ended(&RevisionFence { project, number })) };
     let progress = RevisionProgress::decode(progress).ok();
-    let Some(mut reported) = progress.filter(|progress| progress.state() != Standing::Unspecified) else {
+    let Some(mut reported) = progress.filter(|progress| progress.state() != RevisionState::Unspecified) else {
         return refuse(Code::InvalidArgument, "the progress is malformed");
     };
     for text in [&mut reported.step, &mut reported.why] {
@@ -122,7 +129,7 @@ pub(crate) fn report(state: &mut State, ReportRevision { project, number, progre
         cancel(state, &revision, reported)
     } else if record.run.is_some() {
         with_debts(state, &revision, reported)
-    } else if reported.state() == Standing::Done {
+    } else if reported.state() == RevisionState::Done {
         with_fewer_debts(&revision, &reported)
     } else {
         return Err(ended(&RevisionFence { project, number }));
@@ -131,35 +138,38 @@ pub(crate) fn report(state: &mut State, ReportRevision { project, number, progre
     Ok(Bytes::new())
 }
 
-/// Stores a revision's progress. Its hidden values go when it ends.
+/// Stores a revision's progress. When the revision stops running, its `run` is dropped, and with it the encrypted
+/// values of secrets. A revision that still owes machines gets a `catch_up` instead, which has only the actor.
 fn store_progress(state: &mut State, record: RevisionRecord, revision: Revision, progress: RevisionProgress) {
     let project = record.project.clone();
-    let standing = progress.state();
-    if standing == Standing::Done {
+    let revision_state = progress.state();
+    if revision_state == RevisionState::Done {
         state.mark_served(&project, record.number);
     }
     let actor = record.run.as_ref().or(record.catch_up.as_ref()).and_then(|run| run.actor.clone());
     let is_owing = !progress.owed.is_empty() && !progress.canceled;
     let catch_up = is_owing.then(|| RevisionRun { actor, sealed: Vec::new() });
-    let run = if standing == Standing::Running { record.run } else { None };
+    let run = if revision_state == RevisionState::Running { record.run } else { None };
     let revision = Revision { progress: Some(progress), ..revision }.encode_to_vec().into();
     state.put_revision(RevisionRecord { revision, run, catch_up, ..record });
-    if standing != Standing::Running {
+    if revision_state != RevisionState::Running {
         state.prune_revisions(&project);
     }
 }
 
-/// The progress of a revision that has been running. From when it is done, it owes those deferred machines that still exist.
+/// The progress to store for a revision that has been running. Once it is done, it owes those of its deferred machines
+/// that still exist.
 fn with_debts(state: &State, revision: &Revision, reported: RevisionProgress) -> RevisionProgress {
     let mut owed = Vec::new();
-    if reported.state() == Standing::Done {
+    if reported.state() == RevisionState::Done {
         let existing = revision.deferred.iter().filter(|name| state.machine(name).is_some());
         owed.extend(existing.map(|name| OwedMachine { machine: name.clone(), why: String::new() }));
     }
     RevisionProgress { owed, ..reported }
 }
 
-/// The progress of a revision that owes machines. No report adds one, so reports may cross, or come from a deposed leader.
+/// The progress to store for a revision that owes machines: it keeps owing those that the report still lists. A report
+/// can only remove machines, so reports may arrive out of order, or from a deposed leader.
 fn with_fewer_debts(revision: &Revision, reported: &RevisionProgress) -> RevisionProgress {
     let mut progress = revision.progress.clone().unwrap_or_default();
     let reasons: BTreeMap<&str, &str> = reported.owed.iter().map(|one| (&*one.machine, &*one.why)).collect();
@@ -173,15 +183,15 @@ fn with_fewer_debts(revision: &Revision, reported: &RevisionProgress) -> Revisio
     RevisionProgress { changed_us: reported.changed_us, ..progress }
 }
 
-/// The progress of a revision that is canceled: what its driver has last reported, with the reason and the time of the `order`.
-/// Also cancels its rollout, which would otherwise continue without it.
+/// The progress of a revision that is canceled: what its driver has last reported, with the reason and the time of the
+/// `order`. Also cancels its rollout, which would otherwise continue without it.
 fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> RevisionProgress {
     let known = revision.progress.clone().unwrap_or_default();
     let mut progress = RevisionProgress { canceled: true, why: order.why, changed_us: order.changed_us, ..known };
-    if progress.state() == Standing::Done {
+    if progress.state() == RevisionState::Done {
         return progress;
     }
-    progress.set_state(Standing::Failed);
+    progress.set_state(RevisionState::Failed);
     // The driver may have started a rollout, and not reported its number yet.
     let is_own = |rollout: &RolloutRecord| rollout.number == progress.rollout || carries_out(rollout, revision);
     let open = state.rollouts.values().filter(|rollout| rollout.is_open() && is_own(rollout));
@@ -197,7 +207,8 @@ fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> Re
     progress
 }
 
-/// Whether a rollout gives the machines of one of a revision's prefixes their module.
+/// Whether a rollout is a step of this revision: it gives one of the revision's prefixes the module that the revision
+/// wants.
 fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
     if rollout.back.is_some() {
         return false;
@@ -208,7 +219,8 @@ fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
     wanted.any(|one| one.machines == rollout.machines && is_its_module(&one.digest))
 }
 
-/// Gives the revisions that an action has made of a project's record its author and its time.
+/// Sets the author and the time of the revisions that a command has added without a submission, such as by a restore or
+/// by an older command line that wrote the project's record. Both are taken from the command's audit record, `action`.
 pub(crate) fn sign(before: &State, state: &mut State, action: &AuditRecord) {
     let after = state.revisions.clone();
     for change in before.revisions.diff(&after) {
@@ -224,11 +236,12 @@ pub(crate) fn sign(before: &State, state: &mut State, action: &AuditRecord) {
     }
 }
 
-/// The action, the target and the details for the audit log, if a deployment has begun or ended.
-pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, String, String)> {
+/// Describes for the audit log that a deployment has begun or ended. `None` for a mere report of progress.
+pub(crate) fn describe(before: &State, after: &State) -> Option<AuditEvent> {
     let changed = before.revisions.diff(&after.revisions).filter_map(|change| match change {
         DiffItem::Add(_, record) => Some(record),
         DiffItem::Update { old: (_, old), new: (_, record) } if record.run.is_none() => {
+            // Either the revision has just stopped running, or it owes nothing any more.
             (old.run.is_some() || record.catch_up.is_none()).then_some(record)
         }
         _ => None,
@@ -239,15 +252,15 @@ pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, S
     let number = revision.number;
     let progress = revision.progress.as_ref()?;
     let (action, detail) = match (progress.state(), revision.kind()) {
-        (Standing::Done, _) if progress.canceled => ("revision.cancel", format!(", for {}", owed_names(progress))),
-        (Standing::Done, _) if !progress.owed.is_empty() => {
+        (RevisionState::Done, _) if progress.canceled => ("revision.cancel", format!(", for {}", owed_names(progress))),
+        (RevisionState::Done, _) if !progress.owed.is_empty() => {
             ("revision.finish", format!(", except for {}", owed_names(progress)))
         }
-        (Standing::Done, _) => ("revision.finish", String::new()),
-        (Standing::Failed, _) if progress.canceled => {
+        (RevisionState::Done, _) => ("revision.finish", String::new()),
+        (RevisionState::Failed, _) if progress.canceled => {
             ("revision.cancel", format!(", after {} of {} steps", progress.steps_done, progress.steps))
         }
-        (Standing::Failed, _) => {
+        (RevisionState::Failed, _) => {
             ("revision.fail", format!(", after {} of {} steps", progress.steps_done, progress.steps))
         }
         (_, Kind::Rollback) => ("revision.submit", format!(", a rollback to {}", revision.origin)),
@@ -255,7 +268,7 @@ pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, S
         _ if revision.environment().is_empty() => ("revision.submit", String::new()),
         _ => ("revision.submit", format!(", for {}", revision.environment())),
     };
-    Some((action, record.project.clone(), format!("revision {number}{detail}")))
+    Some(AuditEvent::new(action, record.project.clone(), format!("revision {number}{detail}")))
 }
 
 fn owed_names(progress: &RevisionProgress) -> String {

@@ -1,8 +1,9 @@
-//! Which records the cluster has removed, revoked, rotated or overwritten, so that no restore takes that back. Backups have this
-//! list, and a restored cluster continues it.
+//! Tombstones: which records the cluster has removed, revoked, rotated or overwritten. A restore consults them, so that
+//! an older backup cannot revive a revoked token, for example. Backups contain the tombstones, and a restored cluster
+//! inherits them. The stored message of a tombstone is called [`Ending`].
 //!
-//! It follows from the audit log's records, but outlasts them. A cluster that reaches the feature level begins with what its audit
-//! log still has.
+//! Tombstones are derived from the audit log's records, but outlast them. A cluster that reaches the level of
+//! [`ClusterFeature::Tombstones`] begins with those that follow from what its audit log still has.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,7 +18,7 @@ use crate::{
     vintages::{Kind, Vintage},
 };
 
-/// Maximum number of endings. Each host has them in memory.
+/// Maximum number of tombstones. Each host has them in memory.
 const ENDINGS_MAX: usize = 20_000;
 
 /// What an action does to one record.
@@ -40,7 +41,9 @@ fn gives_access(key: &str) -> bool {
     Kind::of_key(key).vintage() != Vintage::OfMoment
 }
 
-/// The keys of the records that an action has changed.
+/// The keys of the records that an audited action has changed, each with what happened to it. They are parsed from the
+/// action's texts: `secret.remove` with the target `shop/*` and the detail `a, b` changes `secret a of shop/*` and
+/// `secret b of shop/*`.
 fn effects(AuditRecord { action, target, detail, .. }: &AuditRecord) -> Vec<(String, Effect)> {
     let Some((kind, verb)) = action.split_once('.') else { return Vec::new() };
     let effect = match verb {
@@ -51,7 +54,8 @@ fn effects(AuditRecord { action, target, detail, .. }: &AuditRecord) -> Vec<(Str
         _ => Effect::Puts,
     };
     let of_rule = |part: &str| {
-        let unset = part.strip_prefix("unset ").filter(|_| kind == "setting");
+        // One action can set some settings and unset others.
+        let unset = if kind == "setting" { part.strip_prefix("unset ") } else { None };
         let name = unset.unwrap_or(part).split(' ').next().unwrap_or_default();
         (key(kind, &format!("{name} of {target}")), if unset.is_some() { Effect::Removes } else { effect })
     };
@@ -67,19 +71,28 @@ fn effects(AuditRecord { action, target, detail, .. }: &AuditRecord) -> Vec<(Str
 }
 
 impl State {
-    /// Notes what an action has ended. `has_overwritten` says whether a record that it has put was there before.
+    /// Updates the tombstones after an audited action. `has_overwritten` says whether a record that the action has put
+    /// existed before.
     pub(crate) fn note_endings(&mut self, action: &AuditRecord, mut has_overwritten: impl FnMut(&str) -> bool) {
         for (record, effect) in effects(action) {
-            let is_first = effect == Effect::Puts && !has_overwritten(&record) && !self.endings.contains_key(&record);
-            if effect == Effect::Puts && !gives_access(&record) {
-                self.endings.remove(&record);
-            } else if !is_first {
-                self.put_ending(Ending { record, is_removed: effect == Effect::Removes, index: self.index });
+            if effect == Effect::Puts {
+                let existed_before = has_overwritten(&record) || self.endings.contains_key(&record);
+                if !gives_access(&record) {
+                    // A setting or a template exists again, and a restore may replace it with any version.
+                    self.endings.remove(&record);
+                    continue;
+                }
+                if !existed_before {
+                    // The first version of a record supersedes nothing.
+                    continue;
+                }
             }
+            self.put_ending(Ending { record, is_removed: effect == Effect::Removes, index: self.index });
         }
     }
 
-    /// Notes the webhooks that have gone with their machine. A backup may have a URL or a secret that they no longer had.
+    /// Adds tombstones for the webhooks that a command has dropped together with their machine. A backup may have an
+    /// outdated URL or secret of such a webhook.
     pub(crate) fn note_dropped_webhooks(&mut self, before: &Self) {
         if self.webhooks.len() >= before.webhooks.len() {
             return;
@@ -91,7 +104,7 @@ impl State {
         }
     }
 
-    /// Notes the endings in the audit log.
+    /// Derives the first tombstones from the audit log, when the cluster reaches their feature level.
     pub(crate) fn recall_endings(&mut self) {
         let mut seen = BTreeSet::new();
         for action in self.audit.clone().after(0) {
@@ -99,7 +112,8 @@ impl State {
         }
     }
 
-    /// Adds the endings of the cluster from which records are restored, unless this one knows better.
+    /// Adds the tombstones of the cluster from which records are restored. This cluster's own tombstones take
+    /// precedence.
     pub(crate) fn inherit_endings(&mut self, endings: Vec<Ending>) {
         for ending in endings {
             if !self.endings.contains_key(&ending.record) {
@@ -108,7 +122,9 @@ impl State {
         }
     }
 
-    /// When the list is full, settings and templates go first: whoever has a prefix can end any number of them.
+    /// Adds a tombstone, and evicts the oldest one if there are too many. Those of settings and templates are evicted
+    /// first, because whoever administers a prefix can create any number of them, and must not push out those of
+    /// tokens.
     fn put_ending(&mut self, ending: Ending) {
         self.endings.insert(ending.record.clone(), Arc::new(ending));
         let rank = |ending: &&Arc<Ending>| (gives_access(&ending.record), ending.index);
@@ -119,11 +135,13 @@ impl State {
         }
     }
 
-    /// Why a backup's version of a record must stay out; `None` if it need not. `exists` if the cluster has another version.
+    /// Why a tombstone forbids restoring a backup's version of the record with this key; `None` if nothing does.
+    /// `exists` is whether the cluster has a version of the record now.
     pub(crate) fn why_ended(&self, key: &str, exists: bool) -> Option<&'static str> {
         let keeps_newest = match Kind::of_key(key).vintage() {
             Vintage::Newest | Vintage::NewestIfExisted => true,
             Vintage::OfMoment => false,
+            // With revisions, a restore narrows an older project instead of refusing it.
             Vintage::Narrowed => !self.supports(ClusterFeature::Revisions),
         };
         match (self.endings.get(key)?.is_removed, exists) {

@@ -21,8 +21,8 @@ pub enum ClusterFeature {
     CheckpointVoters,
     /// A replaced host leaves a vacancy for its successor.
     HostVacancies,
-    /// Modules may make outgoing calls and read settings. Machines have the commands, limits and origins that came with
-    /// that.
+    /// Modules may make outgoing calls and read settings. The same release let entries carry their machine's origin,
+    /// let the limits of `init` grow with the data, and let a restore hold a machine's alarms and calls.
     Calls,
     /// The directory records which voters have a copy of a restored machine.
     RestoredCopies,
@@ -49,7 +49,8 @@ pub enum ClusterFeature {
 
     /// Projects, with their routes and pages.
     Projects,
-    /// A restored copy holds back its outgoing calls until an operator releases it.
+    /// The directory holds a copy of a cluster as a whole: it marks the restored machines, and on request all new ones,
+    /// as needing an operator's release before they send anything.
     Holds,
     /// The directory remembers removed records, so that restoring an older backup does not revive them.
     Tombstones,
@@ -57,7 +58,7 @@ pub enum ClusterFeature {
     CallPeers,
     /// A backup of many machines can include their logs, with which a restore takes all of them to one moment.
     BackupLogs,
-    /// A prefix may use only a share of the directory's room.
+    /// A prefix may use only a share of the directory's capacity for rules, templates and open rollouts.
     PrefixQuotas,
     /// A rollout keeps track of its templates through pauses and rollbacks.
     RolloutTemplates,
@@ -70,28 +71,35 @@ pub enum ClusterFeature {
     /// In a large cluster, hosts accept longer pauses between the heartbeats of their peers.
     LongHeartbeatPauses,
 
-    /// Projects have revisions, which the cluster deploys by itself.
+    /// Projects have revisions, which the cluster deploys by itself. So a deployment can change a secret's destinations
+    /// without knowing its value.
     Revisions,
     /// A project's page can have its own HTTP headers.
     PageHeaders,
-    /// The cluster moves replicas by itself, and a machine's number of replicas can change.
+    /// The cluster moves replicas by itself, and replaces a host that returns without its data. A machine's number of
+    /// replicas can change.
     Healing,
     /// Users can sign in.
     Logins,
     /// Machines can have uploaded files.
     Files,
-    /// Modules can drop machines, and roles can have that permission.
+    /// Modules can drop machines, and roles can have that permission. A machine's record says when it got its name, so
+    /// that a late drop spares a newer machine of that name.
     MachineDrops,
     /// A secret can keep its former value, routes have further signature schemes, and receipts know their senders.
     WebhookSenders,
     /// Snapshots and kept states share chunks. Earlier releases read only whole databases.
     ChunkedStates,
+    /// An activation removes its machine's obsolete modules, and hosts discard compiled code that no machine uses.
+    ModulePruning,
     /// An activation can return to an earlier module or expect a certain one, and dry runs have options.
     ModuleReturns,
     /// Every host answers the challenges of a certificate authority.
     AcmeChallenges,
     /// Hosts exchange digests in their ordinary messages.
     DigestExchange,
+    /// Hosts tell each other where their logs end, by which subscriptions check that their replica is current.
+    LogEndPolls,
     /// A rollback writes only what differs from its kept state.
     ComparingRollback,
 
@@ -145,9 +153,11 @@ impl ClusterFeature {
             | Self::MachineDrops
             | Self::WebhookSenders
             | Self::ChunkedStates
+            | Self::ModulePruning
             | Self::ModuleReturns
             | Self::AcmeChallenges
             | Self::DigestExchange
+            | Self::LogEndPolls
             | Self::ComparingRollback => 12,
             Self::Deferrals | Self::RepeatedReads | Self::RetryMatch | Self::SingleChunks => 13,
         }

@@ -1,5 +1,5 @@
-//! What a machine's record keeps of its renames: the names by which it may have got calls, and since when it has its present
-//! name and the settings of that.
+//! What a machine's record keeps of its renames: the names under which it may have received calls, and since when it
+//! has had its present name and that name's settings.
 
 use telegraft_proto::internal::{MachineRecord, directory_command::Body};
 
@@ -8,9 +8,13 @@ use crate::{features::ClusterFeature, state::State};
 /// Maximum number of former names in a record.
 pub const FORMER_NAMES_MAX: usize = 8;
 
-/// Notes the time of a command that has changed the state from `before`, if it has given a machine a name.
+/// Sets `named_us` of the machine that a command has created or renamed, if any. `before` is the state before the
+/// command.
 pub(crate) fn note_time(before: &State, state: &mut State, body: Option<&Body>, time_us: u64) {
-    let (name, named_us) = match body.filter(|_| state.supports(ClusterFeature::MachineDrops)) {
+    if !state.supports(ClusterFeature::MachineDrops) {
+        return;
+    }
+    let (name, named_us) = match body {
         Some(Body::CreateMachine(create)) if before.machine(&create.name).is_none() => {
             (&create.name, if create.asked_us == 0 { time_us } else { create.asked_us })
         }
@@ -22,7 +26,8 @@ pub(crate) fn note_time(before: &State, state: &mut State, body: Option<&Body>, 
     }
 }
 
-/// The newest of these names, each once and without the `present` one. The newest is the last.
+/// The newest [`FORMER_NAMES_MAX`] of these names, without duplicates and without the `present` name. Both lists have
+/// the newest name last.
 pub(crate) fn newest(names: Vec<String>, present: &str) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     for name in names.into_iter().rev() {
@@ -33,8 +38,8 @@ pub(crate) fn newest(names: Vec<String>, present: &str) -> Vec<String> {
     kept
 }
 
-/// Changes the record of a machine that is about to get the name `to`. If it replaces one, it may be that one's backup, and so
-/// takes over its names too.
+/// Updates the former names of a machine that is about to get the name `to`. If it replaces another machine, it may
+/// have been restored from that machine's backup, so it takes over that machine's former names too.
 pub(crate) fn note_rename(state: &State, machine: &mut MachineRecord, to: &str) {
     let replaced = state.machine(to).into_iter().flat_map(|old| &old.former_names);
     let names = replaced.chain(&machine.former_names).chain([&machine.name]).cloned().collect();
@@ -46,13 +51,13 @@ pub(crate) fn note_rename(state: &State, machine: &mut MachineRecord, to: &str) 
 }
 
 impl State {
-    /// The other machines that have had the name of this one, so that they may have applied calls of it. Copies of the same machine
-    /// do not count. Visits all machines.
+    /// The other machines that once had the name of `holder`, and so may have applied calls to that name. Machines that
+    /// were restored from the same origin as `holder` do not count. This visits all machines.
     pub fn former_holders<'s>(&'s self, holder: &'s MachineRecord) -> impl Iterator<Item = &'s MachineRecord> {
         let source = |machine: &'s MachineRecord| machine.source.as_ref().map(|source| &*source.origin);
-        let is_twin =
+        let has_same_origin =
             move |other| source(holder).is_some_and(|origin| !origin.is_empty() && source(other) == Some(origin));
         let all = self.machines.values().map(|machine| &**machine);
-        all.filter(move |other| other.former_names.contains(&holder.name) && !is_twin(other))
+        all.filter(move |other| other.former_names.contains(&holder.name) && !has_same_origin(other))
     }
 }

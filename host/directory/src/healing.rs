@@ -1,5 +1,5 @@
-//! Applies what the [planner](crate::planner) has decided, and describes it for the audit log. The records may have changed since
-//! a plan was made, so each part is checked again, and left out if it no longer fits.
+//! Applies what the [planner](crate::planner) has decided, and describes it for the audit log. The records may have
+//! changed since a plan was made, so each part is checked again, and left out if it no longer fits.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,6 +10,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use crate::{
+    audit::AuditEvent,
     features::ClusterFeature,
     placement::{place_one, set_voters},
     state::{DIRECTORY_GROUP, MAIN_NAME, State, is_everywhere},
@@ -18,7 +19,7 @@ use crate::{
 /// The action of a move that no operator has asked for.
 const MOVE_ACTION: &str = "replica.move";
 
-/// Applies a plan.
+/// Applies a plan: marks hosts as lost or returned, and changes the voters of machines. The reply counts the moves.
 pub(crate) fn follow(state: &mut State, plan: &Plan) -> Outcome {
     if plan.is_automatic && state.is_healing_paused {
         return Err(Rejection::module(Code::FailedPrecondition, "healing is paused"));
@@ -37,7 +38,8 @@ pub(crate) fn follow(state: &mut State, plan: &Plan) -> Outcome {
     Ok(BalancedReplicas { moved }.encode_to_vec().into())
 }
 
-/// Lets a host that was lost get replicas again. It has the directory and `main` already, so their votes need no plan.
+/// Lets a host that was lost get replicas again. It still has replicas of the directory and of `main`, so these two
+/// groups are placed again at once, without a plan.
 pub(crate) fn take_back(state: &mut State, id: NodeId) {
     if state.lost_hosts.remove(&id) {
         state.owed_hosts.insert(id);
@@ -46,11 +48,14 @@ pub(crate) fn take_back(state: &mut State, id: NodeId) {
     }
 }
 
-/// Applies the moves of a plan. Returns how many still fit.
+/// Applies those moves of a plan that are still valid, and returns their number. A move is outdated if the machine's
+/// voters have changed since it was planned, or if one of its targets may no longer get a replica.
 pub(crate) fn make_moves(state: &mut State, plan: &Plan) -> u32 {
     let mut moved = 0;
     for Move { group, from, to, .. } in &plan.moves {
         let Some(machine) = state.machines.get(group).filter(|machine| machine.voters == *from) else { continue };
+        // `plan.replicas` is 0 unless an operator changes the number of replicas, which the directory and `main` do not
+        // allow.
         let resizes = matches!(plan.replicas, 1 | 3 | 5) && !is_everywhere(machine);
         let replicas = if resizes { plan.replicas } else { machine.replicas };
         let may_vote = |id: &NodeId| is_active(state, *id) && (from.contains(id) || !state.lost_hosts.contains(id));
@@ -68,19 +73,19 @@ fn is_active(state: &State, id: NodeId) -> bool {
     state.hosts.get(&id).is_some_and(|host| host.state() == HostState::Active)
 }
 
-/// Applies the command.
+/// Pauses or resumes healing.
 pub(crate) fn pause(state: &mut State, PauseHealing { is_paused }: PauseHealing) -> Bytes {
     state.is_healing_paused = is_paused;
     Bytes::new()
 }
 
-/// Notes that a new host is owed its share if it takes the place of another one: of one that is lost, whose place is vacant, or
-/// whose address it has.
+/// Records that a new host is owed its share of the replicas, if it takes the place of another host. That is so if any
+/// host is lost, if there is a vacancy, or if the new host has the peer address of an earlier one.
 pub(crate) fn note_join(state: &mut State, id: NodeId) {
     let address = state.hosts.get(&id).map(|host| &host.peer_address);
-    let follows =
+    let is_successor =
         state.hosts.values().any(|other| other.id != id && (other.is_vacant || Some(&other.peer_address) == address));
-    if state.supports(ClusterFeature::Healing) && (follows || !state.lost_hosts.is_empty()) {
+    if state.supports(ClusterFeature::Healing) && (is_successor || !state.lost_hosts.is_empty()) {
         state.owed_hosts.insert(id);
     }
 }
@@ -91,31 +96,33 @@ pub(crate) fn pause_action(before: &State, after: &State) -> Option<&'static str
     (before.is_healing_paused != after.is_healing_paused).then_some(action)
 }
 
-/// The action, the target and the details of each change that a plan has made. An operator's moves are one action.
-pub(crate) fn describe(before: &State, after: &State, plan: Plan) -> Vec<(&'static str, String, String)> {
+/// Describes for the audit log each change that a plan has made. The moves of an operator's plan are one event
+/// together.
+pub(crate) fn describe(before: &State, after: &State, plan: Plan) -> Vec<AuditEvent> {
     let findings = plan.lost.into_iter().map(|one| ("host.lose", one));
     let findings = findings.chain(plan.returned.into_iter().map(|one| ("host.return", one)));
     let has_changed = |id| before.lost_hosts.contains(&id) != after.lost_hosts.contains(&id);
-    let mut all: Vec<_> = findings
+    let mut events: Vec<_> = findings
         .filter(|(_, one)| has_changed(one.host_id))
-        .map(|(action, one)| (action, one.host_id.to_string(), one.reason))
+        .map(|(action, one)| AuditEvent::new(action, one.host_id.to_string(), one.reason))
         .collect();
-    let mut made = plan.moves.iter().filter_map(|one| {
+    let mut applied_moves = plan.moves.iter().filter_map(|one| {
         Some((one, after.machines.get(&one.group).filter(|now| before.machines.get(&one.group) != Some(now))?))
     });
     if plan.is_automatic {
         let ids = |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-        all.extend(made.map(|(Move { from, to, reason, .. }, machine)| {
+        events.extend(applied_moves.map(|(Move { from, to, reason, .. }, machine)| {
             let name = if machine.group == DIRECTORY_GROUP { "the directory" } else { &machine.name };
-            (MOVE_ACTION, name.to_owned(), format!("from hosts {} to {}, because {reason}", ids(from), ids(to)))
+            let detail = format!("from hosts {} to {}, because {reason}", ids(from), ids(to));
+            AuditEvent::new(MOVE_ACTION, name.to_owned(), detail)
         }));
-    } else if made.next().is_some() {
-        all.push(match plan.replicas {
-            0 => ("cluster.balance", after.name.clone(), String::new()),
-            replicas => ("machine.replicas", plan.machines.clone(), replicas.to_string()),
+    } else if applied_moves.next().is_some() {
+        events.push(match plan.replicas {
+            0 => AuditEvent::new("cluster.balance", after.name.clone(), String::new()),
+            replicas => AuditEvent::new("machine.replicas", plan.machines.clone(), replicas.to_string()),
         });
     }
-    all
+    events
 }
 
 impl State {

@@ -1,5 +1,5 @@
-//! Which machines belong to a copy of a cluster, and so need a release before they send anything. The directory only marks them.
-//! Whether one was released is in its own state.
+//! Marks the machines that belong to a copy of a cluster. Such a machine sends nothing until an operator releases it.
+//! The directory only marks the machines: whether one was released is in that machine's own state.
 
 use bytes::Bytes;
 use telegraft_proto::internal::{MachineRecord, SetHold};
@@ -9,11 +9,11 @@ use crate::{
     state::{DIRECTORY_GROUP, State},
 };
 
-/// Applies the command.
+/// Sets whether new machines are held. With `holds_all`, also holds all existing machines.
 pub(crate) fn set(state: &mut State, SetHold { holds_new_machines, holds_all }: SetHold) -> Bytes {
     state.holds_new_machines = holds_new_machines;
     if holds_all {
-        // The lost hosts may have had a lower level, but none of them comes back.
+        // The hosts that this copy has lost may have kept its level too low for holds, but none of them comes back.
         state.raise_level(ClusterFeature::Holds.level());
         for machine in state.machines.clone().values().filter(|machine| machine.group != DIRECTORY_GROUP) {
             state.put_machine(MachineRecord { needs_release: true, ..MachineRecord::clone(machine) });

@@ -1,5 +1,5 @@
-//! What a host concludes from its copy of the directory: whose connections it accepts, which replicas it starts and removes,
-//! and whether it carries out an operator's request to drain or replace a host.
+//! What a host concludes from its copy of the directory: whose connections it accepts, which replicas it starts and
+//! removes, and whether it carries out an operator's request to drain or replace a host.
 
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
 use telegraft_raft::{ConfState, NodeId};
@@ -10,8 +10,8 @@ use crate::{
     state::{DIRECTORY_GROUP, State, has_replica, is_everywhere},
 };
 
-/// Why a host cannot be drained or replaced now. `id` is that host, and `name` describes a group. Of the group's `voters`,
-/// `needed` are a majority, and `up` are connected.
+/// Why a host cannot be drained or replaced now. `id` is that host, and `name` describes a group. Of the group's
+/// `voters`, `needed` are a majority, and `up` are connected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the type's comment describes the fields")]
 pub enum RefusedChange {
@@ -105,8 +105,8 @@ impl GroupMembers {
         self.members.voters.contains(&id) || self.members.voters_outgoing.contains(&id)
     }
 
-    /// Whether the group lacks a member that its `record` wants. A replica that only moves between two hosts does not count,
-    /// unless all hosts have the machine.
+    /// Whether the group lacks a member that its `record` wants. A replica that only moves between two hosts does not
+    /// count, unless all hosts have the machine.
     #[must_use]
     pub fn is_short(&self, record: &MachineRecord) -> bool {
         let ConfState { voters, voters_outgoing, .. } = &self.members;
@@ -132,14 +132,16 @@ impl State {
         if is_its_folder { Ok(()) } else { Err(NotMember::OtherFolder) }
     }
 
-    /// What host `own` must do with a group, whose replica there `runs` or not. `stored` tells what its data folder has of the group.
+    /// What host `own` must do with its replica of a group; `None` if nothing. `runs` is whether that replica is
+    /// running. `stored` tells what the host's data folder has of the group, and is called only if that matters.
     pub fn duty(&self, own: NodeId, group: u64, runs: bool, stored: impl FnOnce() -> Stored) -> Option<Duty> {
         match self.machines.get(&group) {
             _ if group == DIRECTORY_GROUP => None,
             None => Some(Duty::Drop),
             Some(record) if has_replica(record, own) => (!runs).then_some(Duty::Start),
             Some(_) if runs => Some(Duty::Leave),
-            // The group's other members may still need it. A new group needs its first voters even to replace them.
+            // The host should have no replica, but the group's other members may still count on one that it has. A new
+            // group needs its first voters even to replace them.
             Some(record) => match stored() {
                 Stored::Data => Some(Duty::Start),
                 Stored::Nothing => record.first_voters.contains(&own).then_some(Duty::Start),
@@ -148,8 +150,8 @@ impl State {
         }
     }
 
-    /// Whether host `own` must keep its replica of a group. `now` are the group's members according to another host; `None` if
-    /// none has answered.
+    /// Whether host `own` must keep its replica of a group. `now` are the group's members according to another host;
+    /// `None` if none has answered.
     #[must_use]
     pub fn needs_replica(&self, own: NodeId, group: u64, now: Option<&GroupMembers>) -> bool {
         now.is_none_or(|members| members.has_replica(own))
@@ -204,10 +206,11 @@ impl State {
             let (up, down): (Vec<NodeId>, Vec<NodeId>) = record.voters.iter().partition(|voter| is_up(**voter));
             let voters = record.voters.len();
             let needed = record.voters.len() / 2 + 1;
-            if let Some(first) = down.first().filter(|_| up.len() < needed) {
+            if up.len() < needed
+                && let Some(&down) = down.first()
+            {
                 let name = described(record);
                 let up = up.len();
-                let down = *first;
                 return Err(RefusedChange::LeavesNoMajority { id, name, voters, needed, up, down });
             }
         }
@@ -220,12 +223,13 @@ impl State {
         self.active().map(|host| host.id).collect()
     }
 
-    /// The host that another operator has changed since a change of host `id` was checked against the hosts `active`: one of them
-    /// that was drained or removed, or this one if it was resumed. An empty list is no condition.
+    /// Detects a concurrent change of the hosts. A change of host `id` was checked when the hosts `active` were active.
+    /// Returns `id` if that host was resumed since, or else one of `active` that was drained or removed since. Returns
+    /// `None` if there is no conflict, or if `active` is empty.
     pub(crate) fn changed_since(&self, id: NodeId, active: &[NodeId]) -> Option<NodeId> {
         let now = self.active_ids();
-        let resumed = Some(&id).filter(|id| !active.is_empty() && now.contains(id) && !active.contains(id));
-        resumed.or(active.iter().find(|one| !now.contains(one))).copied()
+        let was_resumed = !active.is_empty() && now.contains(&id) && !active.contains(&id);
+        if was_resumed { Some(id) } else { active.iter().copied().find(|one| !now.contains(one)) }
     }
 
     /// Who has last changed a host, if the audit log says so.

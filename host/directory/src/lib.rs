@@ -8,6 +8,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | `state` | the records, and queries over them |
+//! | `features` | what a cluster may use only from a certain feature level on |
 //! | `placement`, `candidates` | which hosts should have the replicas of a machine |
 //! | `planner`, `healing` | which replicas should move, given what hosts report; how a plan changes the records |
 //! | `certificates` | which peer certificate belongs to which member |
@@ -15,10 +16,12 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
-//! | `confirmation` | that these two grant access only if a majority has confirmed them |
+//! | `confirmation` | that access records and rules grant access only after a majority has confirmed them |
 //! | `projects` | what deployments own, and their routes and pages |
-//! | `revisions`, `deployments`, `recorded` | which revisions are kept; how one begins and ends; those of older command lines |
+//! | `revisions`, `deployments` | which revisions are kept; how the deployment of one begins and ends |
+//! | `recorded_revisions` | the revisions that stand for deployments by older command lines |
 //! | `templates` | the module, the limits and the quota of the machines with a prefix |
+//! | `prefix_quotas` | how much of the directory's capacity one prefix may use |
 //! | `logins` | which logins of users have ended |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
 //! | `webhooks` | webhooks, and how their positions move |
@@ -27,20 +30,22 @@
 //! | `rollout_templates` | how a rollout changes the modules of templates, and back |
 //! | `resumption` | the orders by which a halted machine continues |
 //! | `sealing` | the intent to take a name away from a machine, and the epochs of names |
-//! | `copies` | the voters that a restored machine has so far |
+//! | `restored_voters` | the voters that a restored machine has so far |
 //! | `holds` | which machines belong to a copy, and need a release |
 //! | `former_names` | what a record keeps of its renames |
-//! | `endings` | the records that were removed or rotated, and stay so |
-//! | `records`, `tenures`, `restoration` | what backups have of the directory; which machine had which name; how records come back |
-//! | `vintages`, `saved_projects` | which version of each kind of record a restore gives; which revision |
-//! | `audit`, `actions` | the audit log, and what it records of each command |
+//! | `tombstones` | the records that were removed or rotated, which no restore may bring back |
+//! | `records`, `restoration` | what backups have of the directory; how records come back |
+//! | `tenures` | which machine had which name at which time |
+//! | `restore_policy`, `saved_projects` | which version of each kind of record a restore gives; which revision |
+//! | `audit`, `audit_events` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
 //! | `members` | the next step of a group from its current members to the wanted ones |
-//! | `hosts` | what a host concludes from the records: whom it accepts, which replicas it has, which requests it refuses |
+//! | `hosts` | which peers a host accepts, which replicas it has, and which changes of hosts it refuses |
 //! | `machine` | the implementation of [`Machine`](telegraft_ports::Machine), durable in SQLite |
 //!
-//! Everything except `machine`, `checksum` and `modules` is pure: the same commands give the same records on every host.
+//! Everything except `machine`, `checksum` and `modules` is pure: the same commands give the same records on every
+//! host.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

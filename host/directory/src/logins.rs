@@ -1,7 +1,11 @@
 //! Which logins have ended. A login itself is only in its user's cookie, so signing in stores nothing.
 //!
-//! Logins are ordered by the directory's index at their beginning. Whenever an ending is forgotten, for its age or for lack of room,
-//! all logins up to it end too. So neither a bound nor a wrong clock revives one. Backups have none of this, and no restore changes it.
+//! A login's id has the directory's index at the time when the login began, so logins are ordered. A user's record ends
+//! all of the user's logins before some index, and a few single logins. The record with an empty principal applies to
+//! all users of a project.
+//!
+//! When a user's record is evicted, for its age or for lack of room, the project's record is raised to cover it. So
+//! neither a limit nor a wrong clock revives a login. Backups have none of this, and no restore changes it.
 
 use std::sync::Arc;
 
@@ -38,6 +42,7 @@ fn oldest(queue: &OrdMap<Index, Arc<EndedLogins>>) -> Option<&Arc<EndedLogins>> 
 }
 
 impl Logins {
+    /// Whether a login was ended, by its user's record or by the record for all users of the project.
     pub(crate) fn has_ended(&self, project: &str, principal: &str, id: LoginId) -> bool {
         let mut both = ["", principal].into_iter().filter_map(|whose| self.records.get(&key(project, whose)));
         both.any(|ended| id.index < ended.before || ended.single.contains(&id))
@@ -70,7 +75,7 @@ impl Logins {
         Arc::unwrap_or_clone(ended)
     }
 
-    /// Applies the command of the entry at `index`.
+    /// Ends one login, or all logins that began before the entry at `index`.
     pub(crate) fn end(&mut self, index: Index, EndLogins { project, principal, only, time_us }: EndLogins) {
         let EndedLogins { mut before, mut single, .. } = self.take(&project, &principal);
         match only {
@@ -79,6 +84,7 @@ impl Logins {
             Some(id) => single.push(id),
         }
         if single.len() > SINGLE_MAX {
+            // The list is full: end all of the user's logins up to the oldest listed one, which frees its place.
             before = before.max(single.iter().map(|id| id.index.saturating_add(1)).min().unwrap_or(0));
         }
         single.retain(|id| id.index >= before);
@@ -86,18 +92,24 @@ impl Logins {
         self.forget(time_us, USERS_MAX);
     }
 
-    /// Forgets records whose logins have expired. If that leaves too many, the project with the most loses its oldest.
+    /// Evicts records whose logins have all expired. If more than `users_max` remain, the project with the most records
+    /// loses its oldest one.
     fn forget(&mut self, now_us: u64, users_max: usize) {
         for _ in 0..FORGOTTEN_MAX {
             let is_full = self.queues.values().map(|queue| queue.len()).sum::<usize>() > users_max;
-            let longest = self.queues.values().max_by_key(|queue| queue.len()).filter(|_| is_full);
+            let longest = if is_full { self.queues.values().max_by_key(|queue| queue.len()) } else { None };
             let since_us = now_us.saturating_sub(u64::from(DAYS_MAX) * DAY_US);
             let expired = self.queues.values().filter_map(oldest).find(|ended| ended.time_us < since_us);
-            let Some(gone) = expired.or(longest.and_then(oldest)).cloned() else { return };
-            self.take(&gone.project, &gone.principal);
-            let all = self.take(&gone.project, "");
-            let ends = gone.single.iter().map(|id| id.index.saturating_add(1));
-            self.put(EndedLogins { before: ends.fold(all.before.max(gone.before), u64::max), ..all });
+            let Some(evicted) = expired.or(longest.and_then(oldest)).cloned() else { return };
+            self.take(&evicted.project, &evicted.principal);
+            // The project's record takes over what the evicted record has ended, and so ends other users' older logins
+            // too.
+            let project_record = self.take(&evicted.project, "");
+            let ends = evicted.single.iter().map(|id| id.index.saturating_add(1));
+            self.put(EndedLogins {
+                before: ends.fold(project_record.before.max(evicted.before), u64::max),
+                ..project_record
+            });
         }
     }
 }

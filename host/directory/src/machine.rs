@@ -1,5 +1,5 @@
-//! The directory as a replicated state machine. Owns its SQLite file, in which every record is a row, and the files of the
-//! modules. A commit writes only changed records, and is durable when it returns.
+//! The directory as a replicated state machine. Owns its SQLite file, in which every record is a row, and the files of
+//! the modules. A commit writes only changed records, and is durable when it returns.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +24,7 @@ use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
 use crate::{
     actions,
-    checksum::Checksum,
+    checksum::{Checksum, Table},
     commands,
     features::{ClusterFeature, FEATURE_LEVEL},
     former_names,
@@ -97,7 +97,7 @@ pub struct Directory {
     applied: Index,
     restored_from: Option<SnapshotMeta>,
     halted: Option<String>,
-    /// Whether it waits for another host's state.
+    /// Whether the directory waits for a snapshot from another host.
     awaits_data: bool,
     on_change: Box<dyn Fn(&State) + Send>,
 }
@@ -128,7 +128,7 @@ impl Directory {
             return Err(damaged(": its structure is invalid"));
         }
         let checksum = Checksum::verify(&file).map_err(fault)?.ok_or_else(|| damaged(": its checksum is wrong"))?;
-        let (applied, state, restored_from) = load(&file).map_err(fault)?;
+        let StoredDirectory { applied, state, restored_from } = load(&file).map_err(fault)?;
         check_level(&state)?;
         let modules = ModuleFiles::of(folder);
         on_change(&state);
@@ -166,12 +166,14 @@ impl Directory {
         move_all().map_err(failed)
     }
 
-    /// Applies nothing until it is restored, because the log no longer has its next entry.
+    /// Makes the directory apply nothing until it is restored from a snapshot, because the log no longer has its next
+    /// entry.
     pub fn await_data(&mut self) {
         self.awaits_data = true;
     }
 
-    /// Removes the files of modules that the directory does not have. It must be as new as it has ever been on this host.
+    /// Removes the files of modules that the directory does not have. Call this only when the directory is as new as it
+    /// has ever been on this host: an older state lacks modules that are still needed.
     pub fn remove_unused_modules(&self) {
         self.modules.keep_only(&self.state.modules);
     }
@@ -191,6 +193,7 @@ impl Directory {
         Ok(())
     }
 
+    /// Writes the differences between the current state and `next` in one transaction, and then publishes `next`.
     fn save(
         &mut self,
         mut next: State,
@@ -203,17 +206,17 @@ impl Directory {
             let by_number = |number: &u64| number.cast_signed();
             let mut rows = Rows { file: &transaction, checksum: self.checksum };
             save_hosts(&mut rows, old, &next)?;
-            save_records(&mut rows, "machines", [&old.machines, &next.machines], by_number)?;
-            save_records(&mut rows, "rollouts", [&old.rollouts, &next.rollouts], by_number)?;
-            save_records(&mut rows, "audit", [&old.audit.records, &next.audit.records], by_number)?;
-            save_records(&mut rows, "access", [&old.access.records, &next.access.records], String::clone)?;
-            save_records(&mut rows, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
-            save_records(&mut rows, "rules", [&old.rules.records, &next.rules.records], String::clone)?;
-            save_records(&mut rows, "templates", [&old.templates, &next.templates], String::clone)?;
-            save_records(&mut rows, "endings", [&old.endings, &next.endings], String::clone)?;
-            save_records(&mut rows, "logins", [&old.logins.records, &next.logins.records], String::clone)?;
+            save_records(&mut rows, "machines", &old.machines, &next.machines, by_number)?;
+            save_records(&mut rows, "rollouts", &old.rollouts, &next.rollouts, by_number)?;
+            save_records(&mut rows, "audit", &old.audit.records, &next.audit.records, by_number)?;
+            save_records(&mut rows, "access", &old.access.records, &next.access.records, String::clone)?;
+            save_records(&mut rows, "webhooks", &old.webhooks, &next.webhooks, by_number)?;
+            save_records(&mut rows, "rules", &old.rules.records, &next.rules.records, String::clone)?;
+            save_records(&mut rows, "templates", &old.templates, &next.templates, String::clone)?;
+            save_records(&mut rows, "endings", &old.endings, &next.endings, String::clone)?;
+            save_records(&mut rows, "logins", &old.logins.records, &next.logins.records, String::clone)?;
             let by_project = |(project, number): &(String, u64)| format!("{project} {number}");
-            save_records(&mut rows, "revisions", [&old.revisions, &next.revisions], by_project)?;
+            save_records(&mut rows, "revisions", &old.revisions, &next.revisions, by_project)?;
             save_modules(&mut rows, old, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -230,20 +233,23 @@ impl Directory {
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);
-            rows.put(("head", "id"), &0, params![applied.cast_signed(), head.encode_to_vec(), meta])?;
-            // The release with feature level 9 refuses a file without this, and a host may return to it during an upgrade.
-            rows.put(("writer", "id"), &0, params![applied.cast_signed()])?;
+            rows.put(Table::keyed_by_id("head"), &0, params![applied.cast_signed(), head.encode_to_vec(), meta])?;
+            // The release with feature level 9 refuses a file without this, and a host may return to it during an
+            // upgrade.
+            rows.put(Table::keyed_by_id("writer"), &0, params![applied.cast_signed()])?;
             let checksum = rows.checksum;
             checksum.store(&transaction)?;
             transaction.commit().map(|()| checksum)
         });
         self.checksum = saved.map_err(|error| fault("cannot write its file", error))?;
+        // Files are removed only after the commit, so that a crash leaves no record without its file.
         for change in self.state.modules.diff(&next.modules) {
             if let DiffItem::Remove(digest, _) = change {
                 self.modules.remove(digest);
             }
         }
-        (self.applied, self.restored_from) = (applied, restored_from);
+        self.applied = applied;
+        self.restored_from = restored_from;
         self.state = next;
         (self.on_change)(&self.state);
         Ok(())
@@ -278,6 +284,8 @@ impl Machine for Directory {
                 && let Ok(digest) = Digest::try_from(&*digest)
                 && let Some(module) = next.modules.get(&digest)
             {
+                // Write the chunk if it has added bytes. A repeated chunk is of use only if this host has lost the
+                // file.
                 if before.get(&digest).map(|module| module.stored) != Some(module.stored) {
                     if self.modules.write(&digest, offset, &data)? {
                         written.insert(digest);
@@ -290,6 +298,7 @@ impl Machine for Directory {
             applied = entry.index;
         }
         check_released(&next)?;
+        // The modules' bytes must be durable before the records that count them.
         self.modules.sync(written.iter())?;
         if applied > self.applied {
             self.save(next, applied, self.restored_from.clone())?;
@@ -312,7 +321,8 @@ impl Machine for Directory {
         })?;
         let state = State::from(state);
         check_level(&state)?;
-        (self.halted, self.awaits_data) = (None, false);
+        self.halted = None;
+        self.awaits_data = false;
         self.save(state, snapshot.meta.index, Some(snapshot.meta.clone()))
     }
 
@@ -351,7 +361,8 @@ fn check_released(state: &State) -> Result<(), MachineFault> {
 }
 
 impl State {
-    /// Applies one entry to the records alone, without any file. Returns `None` if only a newer version knows its content.
+    /// Applies one entry to the records alone, without any file. Returns `None` if only a newer version knows its
+    /// content.
     pub fn apply(&mut self, entry: &Entry) -> Option<Outcome> {
         apply(self, entry).map(|(outcome, _)| outcome)
     }
@@ -368,8 +379,8 @@ impl State {
     }
 }
 
-/// Applies one entry. Returns the outcome, and the chunk of a module that is to be written. Returns `None` if only a newer
-/// version knows the entry's content.
+/// Applies one entry. Returns the outcome, and the chunk of a module that is to be written. Returns `None` if only a
+/// newer version knows the entry's content.
 fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModule>)> {
     state.index = entry.index;
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
@@ -378,39 +389,44 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
     let malformed = || Some((Err(Cause::MalformedEntry.into()), None));
     let Ok(command) = Command::decode(entry.data.clone()) else { return malformed() };
     let Some(command::Body::Call(call)) = command.body else { return None };
-    let Ok(inner) = DirectoryCommand::decode(call.payload.clone()) else { return malformed() };
-    if inner.encoded_len() < call.payload.len() {
+    let Ok(directory_command) = DirectoryCommand::decode(call.payload.clone()) else { return malformed() };
+    // Decoding drops unknown fields, so a command that has become shorter has one that only a newer version knows.
+    if directory_command.encoded_len() < call.payload.len() {
         return None;
     }
-    let chunk = if let Some(Body::StoreModule(chunk)) = &inner.body { Some(chunk.clone()) } else { None };
+    let chunk = if let Some(Body::StoreModule(chunk)) = &directory_command.body { Some(chunk.clone()) } else { None };
     let before = state.clone();
-    let mut outcome = commands::apply(state, inner.clone())?;
-    if let Some(Err(refused)) = inner.body.as_ref().map(|body| shares::check(&before, state, body, &inner.tenant)) {
-        (*state, outcome) = (before.clone(), Err(refused));
+    let mut outcome = commands::apply(state, directory_command.clone())?;
+    if let Some(Err(refused)) =
+        directory_command.body.as_ref().map(|body| shares::check(&before, state, body, &directory_command.tenant))
+    {
+        // The quota is checked on the command's result, so a refusal must undo the command.
+        *state = before.clone();
+        outcome = Err(refused);
     }
     if let Ok(reply) = &mut outcome {
-        former_names::note_time(&before, state, inner.body.as_ref(), command.time_us);
-        actions::record(&before, state, inner, command.time_us, reply);
+        former_names::note_time(&before, state, directory_command.body.as_ref(), command.time_us);
+        actions::record(&before, state, directory_command, command.time_us, reply);
     }
-    let is_stored = outcome.is_ok();
-    Some((outcome, chunk.filter(|_| is_stored)))
+    let chunk_to_write = if outcome.is_ok() { chunk } else { None };
+    Some((outcome, chunk_to_write))
 }
 
-/// Changes rows in a transaction, and the checksum with them. A table is named together with the column of its key.
+/// Changes rows in a transaction, and keeps the checksum up to date.
 struct Rows<'t> {
     file: &'t Connection,
     checksum: Checksum,
 }
 
 impl Rows<'_> {
-    fn put(&mut self, table: (&str, &str), key: &dyn ToSql, values: &[&dyn ToSql]) -> rusqlite::Result<()> {
-        let put = format!("INSERT OR REPLACE INTO {} VALUES (?{})", table.0, ", ?".repeat(values.len()));
+    fn put(&mut self, table: Table<'_>, key: &dyn ToSql, values: &[&dyn ToSql]) -> rusqlite::Result<()> {
+        let put = format!("INSERT OR REPLACE INTO {} VALUES (?{})", table.name, ", ?".repeat(values.len()));
         let write = || self.file.prepare_cached(&put)?.execute(&*[&[key], values].concat());
         self.checksum.change(self.file, table, key, write)
     }
 
-    fn delete(&mut self, table: (&str, &str), key: &dyn ToSql) -> rusqlite::Result<()> {
-        let delete = format!("DELETE FROM {} WHERE {} = ?1", table.0, table.1);
+    fn delete(&mut self, table: Table<'_>, key: &dyn ToSql) -> rusqlite::Result<()> {
+        let delete = format!("DELETE FROM {} WHERE {} = ?1", table.name, table.key_column);
         self.checksum.change(self.file, table, key, || self.file.prepare_cached(&delete)?.execute([key]))
     }
 }
@@ -419,15 +435,17 @@ impl Rows<'_> {
 fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
     rows: &mut Rows<'_>,
     table: &str,
-    [old, new]: [&OrdMap<K, Arc<R>>; 2],
+    old: &OrdMap<K, Arc<R>>,
+    new: &OrdMap<K, Arc<R>>,
     id: impl Fn(&K) -> I,
 ) -> rusqlite::Result<()> {
+    let table = Table::keyed_by_id(table);
     for change in old.diff(new) {
         match change {
             DiffItem::Add(key, record) | DiffItem::Update { new: (key, record), .. } => {
-                rows.put((table, "id"), &id(key), params![record.encode_to_vec()])?;
+                rows.put(table, &id(key), params![record.encode_to_vec()])?;
             }
-            DiffItem::Remove(key, _) => rows.delete((table, "id"), &id(key))?,
+            DiffItem::Remove(key, _) => rows.delete(table, &id(key))?,
         }
     }
     Ok(())
@@ -436,15 +454,15 @@ fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
 /// Writes new and changed hosts. None is ever deleted.
 fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
     for (id, record) in new.hosts.iter().filter(|(id, record)| old.hosts.get(id) != Some(record)) {
-        rows.put(("hosts", "id"), &id.cast_signed(), params![record.encode_to_vec()])?;
+        rows.put(Table::keyed_by_id("hosts"), &id.cast_signed(), params![record.encode_to_vec()])?;
     }
     Ok(())
 }
 
 /// Writes new and changed modules, and deletes removed ones.
 fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
-    let modules = ("modules", "digest");
-    let retired = ("retired", "digest");
+    let modules = Table { name: "modules", key_column: "digest" };
+    let retired = Table { name: "retired", key_column: "digest" };
     for change in old.modules.diff(&new.modules) {
         let (digest, module) = match change {
             DiffItem::Add(digest, module) | DiffItem::Update { new: (digest, module), .. } => (digest, Some(module)),
@@ -475,7 +493,8 @@ fn modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> 
     rows.collect()
 }
 
-/// The stored bytes of a module, from the directory's log up to the index `applied`. `None` if the log does not have them.
+/// The stored bytes of a module, from the directory's log up to the index `applied`. `None` if the log does not have
+/// them.
 fn bytes_in(log: &dyn Storage, digest: &Digest, module: &StoredModule, applied: Index) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut next = module.first;
@@ -501,8 +520,8 @@ fn chunk_of(entry: &Entry) -> Option<StoreModule> {
     }
 }
 
-/// Whether the file's header has damage that SQLite accepts: it takes a file of one byte for a new one, and only reads one whose
-/// write version, at offset 18, is unknown.
+/// Whether the file's header has damage that SQLite would not report. SQLite treats a file of one byte as a new
+/// database, and opens a file read-only if its write version, at offset 18, is unknown.
 fn has_bad_header(path: &Path) -> bool {
     let mut header = Vec::new();
     let read = File::open(path).and_then(|file| file.take(19).read_to_end(&mut header));
@@ -529,13 +548,23 @@ fn prepare(file: &Connection) -> rusqlite::Result<bool> {
     file.execute_batch(SCHEMA).map(|()| true)
 }
 
-fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMeta>)> {
+/// What the directory's file contains.
+#[derive(Default)]
+struct StoredDirectory {
+    /// Index of the newest applied entry.
+    applied: Index,
+    state: State,
+    /// The snapshot from which the directory was last restored, if any.
+    restored_from: Option<SnapshotMeta>,
+}
+
+fn load(file: &Connection) -> rusqlite::Result<StoredDirectory> {
     let head = file
         .query_row("SELECT applied, state, restored_from FROM head", [], |row| {
             Ok((row.get::<_, i64>(0)?, decode::<DirectoryState>(row, 1)?, row.get::<_, Option<Vec<u8>>>(2)?))
         })
         .optional()?;
-    let Some((applied, mut state, restored_from)) = head else { return Ok((0, State::default(), None)) };
+    let Some((applied, mut state, restored_from)) = head else { return Ok(StoredDirectory::default()) };
     state.hosts = records::<HostRecord>(file, "hosts")?;
     state.machines = records::<MachineRecord>(file, "machines")?;
     state.access = records(file, "access")?;
@@ -548,7 +577,8 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.ended_logins = records(file, "logins")?;
     state.endings = records(file, "endings")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
-    Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))
+    let restored_from = restored_from.and_then(|bytes| decode_meta(&bytes));
+    Ok(StoredDirectory { applied: state.index, state, restored_from })
 }
 
 fn records<T: Message + Default>(file: &Connection, table: &str) -> rusqlite::Result<Vec<T>> {

@@ -2,8 +2,8 @@
 //! each step is one configuration change.
 //!
 //! New members join as learners, and vote once they have the log. Members that leave do so in the same step in which
-//! their replacements are promoted, so the number of voters never drops in between. While a voter is down, no other one leaves
-//! if the group would then survive fewer failures.
+//! their replacements are promoted, so the number of voters never drops in between. While a voter is down, no other one
+//! leaves if the group would then survive fewer failures.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -29,7 +29,8 @@ impl From<&MachineRecord> for Members {
     }
 }
 
-/// The host that begins the first election of a new group: each time another one.
+/// The host that begins the first election of a new group. It depends on the group's number, so that leaders are
+/// spread.
 #[must_use]
 pub fn first_leader(first_voters: &[NodeId], group: u64) -> Option<NodeId> {
     let position = usize::try_from(group).unwrap_or_default().checked_rem(first_voters.len())?;
@@ -60,15 +61,18 @@ pub struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    /// The next step toward the `wanted` members. `None` if nothing is left to do, or if the group must wait for a host.
+    /// The next step toward the `wanted` members. `None` if nothing is left to do, or if the group must wait for a
+    /// host.
     #[must_use]
     pub fn next_step(&self, wanted: &Members) -> Option<Step> {
         let is_close = |has: Index| has > 0 && self.last_index.saturating_sub(has) <= LAG_MAX;
         let mut change = next_change(self.members, wanted, |id| (self.match_index)(id).is_some_and(is_close))?;
         let promotes = |one: &ConfChangeSingle| one.kind == ConfChangeKind::AddNode;
         if !self.keeps_its_margin(&change) {
+            // Promotions do no harm. Demotions and removals wait until more voters are up.
             change.changes.retain(promotes);
         } else if change.changes.iter().any(|one| one.node == self.id && !promotes(one)) {
+            // This leader is to lose its vote. Its successor is the remaining voter that has applied the most.
             let staying = self.members.voters.iter().filter(|id| wanted.voters.contains(id));
             match staying.filter_map(|id| Some(((self.applied)(*id)?, (self.match_index)(*id)?, Reverse(*id)))).max() {
                 Some((.., Reverse(to))) => return Some(Step::Transfer(to)),
@@ -79,7 +83,8 @@ impl Leader<'_> {
         (!change.changes.is_empty()).then_some(Step::Change(change))
     }
 
-    /// Whether all voters are up after a change, or else a majority is up and the group tolerates as many further failures as before.
+    /// Whether all voters are up after a change, or else a majority is up and the group tolerates as many further
+    /// failures as before.
     fn keeps_its_margin(&self, change: &ConfChangeV2) -> bool {
         let before: BTreeSet<NodeId> = self.members.voters.iter().copied().collect();
         let mut after = before.clone();
@@ -110,9 +115,11 @@ fn next_change(now: &ConfState, wanted: &Members, has_log: impl Fn(NodeId) -> bo
     let all = wanted.voters.union(&wanted.learners);
     let new = all.filter(|id| !voters.contains(id) && !learners.contains(id));
     let mut changes: Vec<_> = new.map(change(ConfChangeKind::AddLearnerNode)).collect();
+    // New hosts join as learners in a step of their own. Only later steps promote and remove.
     if changes.is_empty() {
         let missing = || wanted.voters.difference(&voters);
         changes.extend(missing().filter(|id| has_log(**id)).map(change(ConfChangeKind::AddNode)));
+        // Voters leave only in the step that promotes the last missing voter.
         if changes.len() == missing().count() {
             let leaving = voters.difference(&wanted.voters);
             changes.extend(leaving.map(|id| {

@@ -1,5 +1,6 @@
-//! The bytes of the directory's modules, in a file for each, named after its digest. The directory appends the chunks that
-//! it applies, and removes the files of modules that it removes. A host that lacks a file fetches it from another one.
+//! The bytes of the directory's modules, in a file for each, named after its digest. The directory appends the chunks
+//! that it applies, and removes the files of modules that it removes. A host that lacks a file fetches it from another
+//! one.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -41,7 +42,7 @@ impl ModuleFiles {
     /// Whether the bytes of a module that have been stored are on this host.
     #[must_use]
     pub fn has(&self, digest: &Digest, module: &StoredModule) -> bool {
-        // Something has been stored of each.
+        // A missing file has the length 0, which is less than `stored`: every module has at least one stored chunk.
         length(&self.path(digest)) >= module.stored
     }
 
@@ -85,8 +86,8 @@ impl ModuleFiles {
         moved.and_then(|()| sync(&self.folder)).map_err(|error| fault("rename", from, error))
     }
 
-    /// Writes a chunk of a module. It is durable after [`ModuleFiles::sync`]. Returns false if the file lacks the bytes before it:
-    /// then all of them are fetched.
+    /// Writes a chunk of a module. It is durable after [`ModuleFiles::sync`]. Returns `false`, and writes nothing, if
+    /// the file lacks the bytes before the chunk. The host then fetches the whole file from another host.
     pub(crate) fn write(&self, digest: &Digest, offset: u64, data: &[u8]) -> Result<bool, MachineFault> {
         let path = self.path(digest);
         if offset > length(&path) {
@@ -99,7 +100,7 @@ impl ModuleFiles {
     pub(crate) fn write_again(&self, digest: &Digest, size: u64, offset: u64, data: &[u8]) -> Result<(), MachineFault> {
         let new = self.path(digest).with_extension(AGAIN);
         if offset > length(&new) {
-            // It did not begin with the first chunk.
+            // This host has missed an earlier chunk, so the replacement cannot be completed.
             return Ok(());
         }
         self.write_to(&new, offset, data)?;

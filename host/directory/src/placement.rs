@@ -1,6 +1,6 @@
 //! Chooses the hosts that should have the replicas of a machine. Moves as few replicas as possible, and places those of
-//! one machine in different zones if possible. Knows only the records, so every host comes to the same result. It places new
-//! machines, and completes what the [planner](crate::planner) has left.
+//! one machine in different zones if possible. Knows only the records, so every host comes to the same result. It
+//! places new machines, and completes what the [planner](crate::planner) has left.
 
 use std::sync::Arc;
 
@@ -41,8 +41,9 @@ pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
     place(state, group, &mut Candidates::of(state), down);
 }
 
-/// Computes the placement of one machine. `hosts` count the votes that each one had before all changes of this command, and
-/// those that it got since.
+/// Computes the placement of one machine: keeps its voters that are on active hosts, and adds or drops some to reach
+/// the wanted number. `hosts` has the votes that each host had before this command, plus those that it has gained
+/// since.
 fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId]) {
     let Some(machine) = state.machines.get(&group) else { return };
     let available = hosts.available(&machine.voters);
@@ -53,6 +54,7 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
     let wanted = voters_of(machine.replicas as usize, available);
     let mut voters: Vec<NodeId> = machine.voters.iter().copied().filter(|id| hosts.contains(*id)).collect();
     let lost = Vec::from_iter(state.lost_hosts.iter().copied());
+    // If there are too many voters, those on lost hosts are dropped first.
     voters.sort_by_key(|id| state.lost_hosts.contains(id));
     voters.truncate(wanted);
     while voters.len() < wanted
@@ -76,10 +78,10 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
 pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>) {
     let Some(machine) = state.machines.get(&group) else { return };
     voters.sort_unstable();
-    // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its other
-    // replicas as learners, because it may be resumed soon.
+    // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its
+    // other replicas as learners, because it may be resumed soon.
     let is_everywhere = is_everywhere(machine);
-    let follows = |host: &Arc<HostRecord>| match host.state() {
+    let is_learner = |host: &Arc<HostRecord>| match host.state() {
         _ if voters.contains(&host.id) => false,
         HostState::Active => is_everywhere,
         HostState::Draining => true,
@@ -90,7 +92,7 @@ pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>)
     } else {
         [&*machine.voters, &*machine.learners].concat()
     };
-    learners.retain(|id| state.hosts.get(id).is_some_and(follows));
+    learners.retain(|id| state.hosts.get(id).is_some_and(is_learner));
     learners.sort_unstable();
     learners.dedup();
     if machine.voters != voters || machine.learners != learners {
@@ -100,9 +102,10 @@ pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>)
     }
 }
 
-/// Moves replicas from hosts with many votes to hosts with few, such as new ones, and into zones that have none of a machine's
-/// replicas. Of each machine it moves one, or less than half of the voters. Returns how many it moved. Only for clusters and
-/// logs below feature level 12.
+/// Moves replicas from hosts with many votes to hosts with few, such as new ones, and into zones that have none of a
+/// machine's replicas. Of each machine it moves one replica, or fewer than half of the voters. Returns how many it
+/// moved. Only clusters and log entries from before [`Healing`](crate::ClusterFeature::Healing) use this; later ones
+/// use the planner.
 pub(crate) fn balance(state: &mut State) -> usize {
     let movable = state.machines.values().filter(|machine| !is_everywhere(machine));
     let groups: Vec<u64> = movable.map(|machine| machine.group).collect();

@@ -1,9 +1,9 @@
-//! Compares where replicas are with where they should be, and decides which ones move: for healing, and for the commands that
-//! drain, replace, balance, or change a number of replicas. It is pure, but reads what hosts report. So one host runs it, and the
-//! directory's log has only the result.
+//! Compares where replicas are with where they should be, and decides which ones move: for healing, and for the
+//! commands that drain, replace, balance, or change a number of replicas. It is pure, but reads what hosts report. So
+//! one host runs it, and the directory's log has only the result.
 //!
-//! A move only names the voters that a machine should have. Its leader gets there by [steps](crate::Leader::next_step) that need its
-//! majority, and that remove no voter before the new ones have the log.
+//! A move only names the voters that a machine should have. Its leader gets there by [steps](crate::Leader::next_step)
+//! that need its majority, and that remove no voter before the new ones have the log.
 //!
 //! | file | owns |
 //! |---|---|
@@ -28,7 +28,8 @@ use crate::{
     state::{State, is_everywhere},
 };
 
-/// The space that a move which is no repair leaves before the warning, so that its replica need not move on soon.
+/// Disk space that an optional move must leave free above the target's `disk.free_alarm`, in bytes, so that the replica
+/// need not move again soon. Repairs may use this space.
 const SPARE_BYTES: i64 = 64 << 20;
 
 /// Why a machine's number of replicas cannot change now.
@@ -83,7 +84,8 @@ impl<'p> Planner<'p> {
         self.of_operator()
     }
 
-    /// Moves the votes of a host that is drained or replaced. If no host is up for one, the directory chooses by itself.
+    /// Moves the votes of a host that is drained or replaced. If no host is up for one, the directory chooses by
+    /// itself.
     #[must_use]
     pub fn vacate(mut self, id: NodeId) -> Plan {
         let mut without = self.state.clone();
@@ -115,6 +117,7 @@ impl<'p> Planner<'p> {
         Ok(Plan { replicas, ..self.of_operator() })
     }
 
+    /// Finishes a plan that an operator has asked for. Its moves need no reasons.
     fn of_operator(self) -> Plan {
         Plan {
             moves: self.moves.into_values().map(|one| Move { reason: String::new(), ..one }).collect(),
@@ -122,6 +125,7 @@ impl<'p> Planner<'p> {
         }
     }
 
+    /// Moves one voter of a machine to a host that `may_get` allows, if that evens out the zones or the hosts' votes.
     fn spread(&mut self, machine: &MachineRecord, may_get: impl Fn(NodeId) -> bool) {
         let avoided = self.all_but(|id| may_get(id) && self.is_good_target(id, machine, &machine.voters));
         if let Some((from, to)) = self.hosts.best_move(&machine.voters, &avoided) {
@@ -129,8 +133,8 @@ impl<'p> Planner<'p> {
         }
     }
 
-    /// As many voters as a machine with so many `replicas` gets, with the fewest changes. `None` if no host can take one.
-    /// `last_resort` is as for [`Self::target`].
+    /// The voters that a machine should have with this number of `replicas`, with the fewest changes. `None` if a voter
+    /// is missing and no host can take it. `last_resort` is as for [`Self::target`].
     fn fitted(&self, machine: &MachineRecord, replicas: u32, last_resort: HostHealth) -> Option<Vec<NodeId>> {
         let mut voters: Vec<_> = machine.voters.iter().copied().filter(|id| self.hosts.contains(*id)).collect();
         let wanted = voters_of(replicas as usize, self.hosts.available(&voters).max(1));
@@ -138,8 +142,9 @@ impl<'p> Planner<'p> {
             let worst = voters.iter().copied().max_by_key(|id| {
                 // Only the leader's replica is known to be sound.
                 let may_be_halted =
-                    wanted == 1 && self.survey.groups.get(&machine.group).is_some_and(|found| found.leader != *id);
-                let lacks = (
+                    wanted == 1 && self.survey.groups.get(&machine.group).is_some_and(|led| led.leader != *id);
+                // Tuples compare in order, so an earlier defect outweighs all later ones.
+                let defects = (
                     !self.survey.works(*id),
                     may_be_halted,
                     !self.survey.is_sound(*id, machine),
@@ -148,7 +153,7 @@ impl<'p> Planner<'p> {
                     self.health_of(*id) == HostHealth::Unfit,
                 );
                 let load = if is_everywhere(machine) { 0 } else { self.hosts.votes(*id) };
-                (lacks, self.hosts.neighbors(*id, &voters), load, *id)
+                (defects, self.hosts.neighbors(*id, &voters), load, *id)
             })?;
             voters.retain(|id| *id != worst);
         }
@@ -159,8 +164,11 @@ impl<'p> Planner<'p> {
         Some(voters)
     }
 
-    /// The host for a voter that a machine needs besides these `voters`. Zones come first; then a host that still has the data, one
-    /// with much space, and one with just enough. If no sound host is free, the others are tried, down to the `last_resort`.
+    /// Chooses the host for a voter that a machine needs in addition to `voters`. `None` if there is none.
+    ///
+    /// Among sound hosts, the zone with the fewest voters wins. After that, the preference is a host that still has the
+    /// data, then one with plenty of space, then one with just enough. If no sound host is free, less healthy hosts are
+    /// tried. `last_resort` is the worst health that is acceptable.
     fn target(&self, machine: &MachineRecord, voters: &[NodeId], last_resort: HostHealth) -> Option<NodeId> {
         let is_free = |id: NodeId| !machine.voters.contains(&id) && !self.survey.has_failed(id, machine);
         let has_space = |id: NodeId, bytes: i64| self.rooms.get(&id).is_some_and(|room| room.usable >= bytes);
@@ -182,8 +190,9 @@ impl<'p> Planner<'p> {
         sound.or_else(|| worse.into_iter().filter(|health| *health <= last_resort).find_map(best_with))
     }
 
-    /// A host that the machine has left because its replica failed there, for a voter that would otherwise be missing. The cause
-    /// may have been repaired since. It must not replace a replica that fails, or the machine would alternate between two hosts.
+    /// Chooses a host for a voter that would otherwise be missing, and also considers hosts on which the machine's
+    /// replica has failed in the past: the cause may have been repaired since. Do not use this to replace a replica
+    /// that fails, or the machine would alternate between two hosts.
     fn former_host(&self, machine: &MachineRecord, voters: &[NodeId], last_resort: HostHealth) -> Option<NodeId> {
         self.best(voters, |id| {
             !machine.voters.contains(&id)
@@ -193,11 +202,13 @@ impl<'p> Planner<'p> {
         })
     }
 
+    /// The best host for one more voter among those that `may_get` allows and that are not lost.
     fn best(&self, voters: &[NodeId], may_get: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let avoided = self.all_but(may_get);
         self.hosts.best_addition(voters, &avoided).filter(|id| !avoided.contains(id))
     }
 
+    /// The active hosts that must get no replica: those that are lost, and those that `is_wanted` rejects.
     fn all_but(&self, is_wanted: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         self.state
             .active()
@@ -215,8 +226,8 @@ impl<'p> Planner<'p> {
         if self.survey.is_linked(id, voters) { self.health_of(id) } else { HostHealth::Unfit }
     }
 
-    /// Whether a host may join these `voters` although the machine does not need that: it is sound, and has much space. Space that
-    /// it has yet to free does not count.
+    /// Whether a host may join these `voters` in an optional move: it must be sound, and have plenty of space both now
+    /// and after the planned moves. So space that the host has yet to free does not count.
     fn is_good_target(&self, id: NodeId, machine: &MachineRecord, voters: &[NodeId]) -> bool {
         let needed = self.survey.needed(machine).saturating_add(SPARE_BYTES);
         let has_space =
@@ -227,10 +238,12 @@ impl<'p> Planner<'p> {
             && has_space(&self.survey.hosts)
     }
 
+    /// Plans to move a machine's voter from one host to another.
     fn exchange(&mut self, machine: &MachineRecord, from: NodeId, to: NodeId, reason: String) {
         self.add(machine, machine.voters.iter().map(|id| if *id == from { to } else { *id }).collect(), reason);
     }
 
+    /// Adds the move of a machine to the voters `to`, and updates the hosts' votes and space for the rest of the plan.
     fn add(&mut self, machine: &MachineRecord, mut to: Vec<NodeId>, reason: String) {
         to.sort_unstable();
         machine.voters.iter().for_each(|id| self.hosts.count(*id, -1));
@@ -239,6 +252,8 @@ impl<'p> Planner<'p> {
         self.moves.insert(machine.group, Move { group: machine.group, from: machine.voters.clone(), to, reason });
     }
 
+    /// Updates the hosts' free space for a machine whose voters change. Space that will be freed counts toward the
+    /// warning, so that a host sheds no more than it must, but is not usable yet.
     fn count_space(&mut self, machine: &MachineRecord, from: &[NodeId], to: &[NodeId]) {
         let needed = self.survey.needed(machine);
         let freed = from.iter().filter(|id| !to.contains(id)).map(|id| (id, needed));

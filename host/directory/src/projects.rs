@@ -1,5 +1,5 @@
-//! The records of projects, which are rules of their own kind. Owns that no two share a machine or a domain, and that the cluster
-//! keeps their pages. A page is stored like a module.
+//! The records of projects, which are stored as rules of their own kind. This file ensures that no two projects share a
+//! machine or a domain, and that the cluster keeps their pages. A page is stored like a module.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,10 @@ use crate::{
     state::State,
 };
 
-/// The project in a rule.
+/// The project in a rule. `None` if the rule is of another kind, or is malformed.
 #[must_use]
 pub fn project_of(rule: &Rule) -> Option<Project> {
-    Project::decode(rule.project.clone()).ok().filter(|_| rule.kind() == RuleKind::Project)
+    if rule.kind() == RuleKind::Project { Project::decode(rule.project.clone()).ok() } else { None }
 }
 
 /// The rule of a project.
@@ -64,7 +64,7 @@ impl State {
         self.rules.get(RuleKind::Project, "*", name).and_then(project_of)
     }
 
-    /// Why a project cannot be in this cluster; `None` if it can. A revision has its domains from when it is submitted.
+    /// Why a project cannot be in this cluster; `None` if it can. A running revision already holds its domains.
     #[must_use]
     pub fn conflict_of(&self, project: &Project) -> Option<String> {
         let coming = self.running_revisions().map(|record| {
@@ -81,7 +81,8 @@ impl State {
         Err(Rejection::module(Code::Aborted, message))
     }
 
-    /// Notes which revision a project serves. Its few bytes need no room, so that a deployment can always end.
+    /// Records which revision a project serves. This skips the check of the rules' total size, so that a deployment can
+    /// always end.
     pub(crate) fn mark_served(&mut self, name: &str, revision: u64) {
         if let Some(project) = self.project(name) {
             self.rules.insert(rule_of(&Project { revision, ..project }));
@@ -95,8 +96,11 @@ impl State {
         self.store_rules(ChangeRules { kind, machines: "*".to_owned(), put, ..ChangeRules::default() })
     }
 
-    /// Changes rules of any kind, completely or not at all. What a project serves from then on belongs to the revision of the
-    /// `fence`, or else becomes a new one.
+    /// Changes rules of any kind, completely or not at all.
+    ///
+    /// If the change alters what a project serves, the revisions must follow. `fence` names the revision of which the
+    /// command is a step, and that revision becomes the served one. A change without a fence is recorded as a new
+    /// revision.
     pub(crate) fn change_rules(&mut self, change: ChangeRules, fence: Option<&RevisionFence>) -> Outcome {
         if change.kind() != RuleKind::Project || !self.supports(ClusterFeature::Revisions) {
             return self.store_rules(change);
@@ -121,19 +125,23 @@ impl State {
         Ok(reply)
     }
 
+    /// Changes rules, completely or not at all. Projects are checked for conflicts first, and their pages are claimed.
     fn store_rules(&mut self, change: ChangeRules) -> Outcome {
         let mut next = self.clone();
-        for rule in change.put.iter().filter(|_| change.kind() == RuleKind::Project) {
+        let project_rules = if change.kind() == RuleKind::Project { change.put.as_slice() } else { &[] };
+        for rule in project_rules {
             let project = project_of(rule).filter(|project| project.name == rule.name && change.machines == "*");
             let project =
                 project.ok_or_else(|| Rejection::module(Code::InvalidArgument, "the project is malformed"))?;
             if let Some(why) = self.conflict_of(&project) {
                 return Err(Rejection::module(Code::AlreadyExists, why));
             }
-            let lacks =
+            let missing_page =
                 |_| Rejection::module(Code::NotFound, "the cluster no longer has the project's page: deploy it again");
-            pages(rule).try_for_each(|page| next.claim_module(&page.0)).map_err(lacks)?;
+            pages(rule).try_for_each(|page| next.claim_module(&page.0)).map_err(missing_page)?;
         }
-        next.rules.change(next.index, change).inspect(|_| *self = next)
+        let reply = next.rules.change(next.index, change)?;
+        *self = next;
+        Ok(reply)
     }
 }

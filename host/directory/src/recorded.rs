@@ -1,4 +1,5 @@
-//! The revisions that stand for a project's record, where a command line has deployed it by itself.
+//! Revisions of the kind *recorded*. An older command line deploys a project by itself, and writes only the project's
+//! record. The directory derives revisions from such a record, so that every project has a history.
 
 use telegraft_proto::v1::{Deployment, Manifest, Project, Revision, WantedMachines, WantedModule, revision::Kind};
 
@@ -8,7 +9,8 @@ use crate::{
     state::State,
 };
 
-fn recorded(project: &Project, deployment: &Deployment, [before, number]: [u64; 2]) -> Revision {
+/// The revision with this `number` that stands for a `deployment`. `before` is the target of its rollback, or 0.
+fn recorded_revision(project: &Project, deployment: &Deployment, number: u64, before: u64) -> Revision {
     let wanted = |machines: String| {
         let module = deployment.modules.iter().find(|one| one.machines == machines);
         let module = module.map(|one| WantedModule { digest: one.digest.clone(), ..WantedModule::default() });
@@ -25,15 +27,16 @@ fn recorded(project: &Project, deployment: &Deployment, [before, number]: [u64; 
 pub fn recorded_revisions(project: &Project) -> Vec<Revision> {
     match (&project.current, &project.previous) {
         (None, _) => Vec::new(),
-        (Some(current), None) => vec![recorded(project, current, [0, 1])],
+        (Some(current), None) => vec![recorded_revision(project, current, 1, 0)],
         (Some(current), Some(previous)) => {
-            vec![recorded(project, current, [1, 2]), recorded(project, previous, [0, 1])]
+            vec![recorded_revision(project, current, 2, 1), recorded_revision(project, previous, 1, 0)]
         }
     }
 }
 
 impl State {
-    /// Gives each project its first revisions, when the cluster reaches the feature level.
+    /// Gives each project its first revisions, when the cluster reaches the level of
+    /// [`Revisions`](crate::ClusterFeature::Revisions).
     pub(crate) fn record_projects(&mut self) {
         for project in self.projects().collect::<Vec<_>>() {
             self.record_project(&project);
@@ -45,8 +48,9 @@ impl State {
         self.append_served(&project.name, recorded_revisions(project));
     }
 
-    /// Adds a finished revision as the one that is served. A second one is the target of its rollback, and is added unless it is
-    /// kept. They keep their numbers only if these come after the project's.
+    /// Adds the first of `revisions` as finished, and marks it as served. The second, if any, is the target of its
+    /// rollback, and is added too unless a finished revision with the same deployment is kept. An added revision keeps
+    /// its number only if that is higher than the project's newest.
     pub(crate) fn append_served(&mut self, project: &str, revisions: Vec<Revision>) {
         let kept = self.revisions(project);
         let mut append = |revision: Revision, before| {

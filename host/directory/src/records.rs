@@ -1,4 +1,5 @@
-//! The cluster's *records*: what a backup has of the directory. Owns which those are, and their file.
+//! The cluster's *records*: the part of the directory that a backup contains. This file selects them, and defines their
+//! file.
 //!
 //! | bytes | what |
 //! |---|---|
@@ -67,11 +68,12 @@ pub fn decode(file: &Bytes) -> Result<ClusterRecords, BadRecords> {
         return Err(BadRecords::Later);
     }
     let records = ClusterRecords::decode(file.slice_ref(message)).map_err(|_| BadRecords::Damaged)?;
+    // Decoding drops unknown fields, so a message that has become shorter had some.
     if records.encoded_len() < message.len() { Err(BadRecords::Later) } else { Ok(records) }
 }
 
-/// The records of a state, without modules and tenures. The secrets of its webhooks are not encrypted yet. `origin` gives the
-/// origin of a group.
+/// The records of a state, without modules and tenures. The secrets of its webhooks are not encrypted yet. `origin`
+/// gives the origin of a group.
 #[must_use]
 pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords {
     let saved = |webhook: &WebhookRecord| {
@@ -142,7 +144,7 @@ pub(crate) fn shown_kind(kind: &str) -> &str {
     if matches!(kind, "certificate" | "machine-grant") { "grant" } else { kind }
 }
 
-/// Whether an ending is that of a template, a webhook or a project, which are restored after the machines.
+/// Whether a tombstone is that of a template, a webhook or a project, which are restored after the machines.
 #[must_use]
 pub fn needs_machines(ending: &Ending) -> bool {
     ending
@@ -151,8 +153,9 @@ pub fn needs_machines(ending: &Ending) -> bool {
         .is_some_and(|(kind, _)| [TEMPLATE, WEBHOOK, rules::kind_name(RuleKind::Project)].contains(&kind))
 }
 
-/// What a restore to an earlier time takes from that time, in a form that can be compared: without the positions of webhooks,
-/// and without their secrets. A webhook's id tells that these have changed.
+/// The records that a restore to an earlier time takes from that time, in a form that can be compared between backups.
+/// Webhooks lack their positions and secrets. A changed webhook is still noticed, because each change gives it a new
+/// id.
 #[must_use]
 pub fn dated(records: &ClusterRecords) -> ClusterRecords {
     let defined = |saved: &SavedWebhook| {
@@ -173,9 +176,9 @@ pub fn dated(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
-/// The records for a restore to the time of the `earlier` ones. Whatever gives access stays the `newest`, so that nothing that
-/// was revoked comes back, and clients continue with the credentials that they have now. `note` is told what stays
-/// closed.
+/// Combines the records for a restore to the time of the `earlier` ones. Whatever gives access is taken from the
+/// `newest` records, so that nothing revoked comes back, and clients continue with their present credentials. `note`
+/// receives a sentence for each project whose routes or domains stay closed.
 #[must_use]
 pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(&str)) -> ClusterRecords {
     let replaced: Vec<Rule> = newest.rules.extract_if(.., |rule| Kind::Rule(rule.kind()).is_dated()).collect();
@@ -198,8 +201,9 @@ pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(
     let identity = |saved: &SavedWebhook| {
         saved.record.as_ref().map(|record| (record.name.clone(), record.group, record.machines.clone()))
     };
-    // The endpoint has the newest secret, and the events up to the newest positions.
-    let present = |then: SavedWebhook| {
+    // A webhook that still exists keeps its newest record, because its endpoint has the newest secret, and has received
+    // the events up to the newest positions.
+    let with_newest_record = |then: SavedWebhook| {
         let Some(mut now) = newest.webhooks.iter().find(|now| identity(now) == identity(&then)).cloned() else {
             return then;
         };
@@ -210,7 +214,7 @@ pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(
     let removed: BTreeSet<&str> = newest.endings.iter().filter(|one| one.is_removed).map(|one| &*one.record).collect();
     let is_removed = |record: &WebhookRecord| removed.contains(&*endings::key(WEBHOOK, &record.name));
     let webhooks = earlier.webhooks.into_iter().filter(|then| !then.record.as_ref().is_some_and(is_removed));
-    let webhooks = webhooks.map(present).collect();
+    let webhooks = webhooks.map(with_newest_record).collect();
     ClusterRecords {
         access: Kind::Access.choose(newest.access, earlier.access),
         default_limits: Kind::DefaultLimits.choose(newest.default_limits, earlier.default_limits),

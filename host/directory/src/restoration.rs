@@ -1,6 +1,6 @@
-//! Restores records from a backup. Each passes the checks of the command that creates such a record, and has a result of its
-//! own. Owns that none is overwritten unless the command asks for that, and that none comes back which has
-//! [ended](crate::endings).
+//! Restores records from a backup. Each record passes the checks of the command that creates such a record, and gets a
+//! result of its own. No record is overwritten unless the command asks for that, and none comes back against its
+//! [tombstone](crate::endings).
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use telegraft_proto::{
         ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, TemplateRecord, WebhookProgress,
         WebhookRecord,
     },
-    v1::{Project, RestoredRecord, RestoredRecords, restored_record::Result as Became},
+    v1::{Project, RestoredRecord, RestoredRecords, restored_record::Result as RestoreResult},
 };
 
 use crate::{
@@ -33,45 +33,54 @@ struct Restoration<'s> {
 }
 
 impl Restoration<'_> {
-    /// Restores one record. `is_same` is `None` if the cluster has none with its name.
-    fn one<T>(
+    /// Restores one record by calling `put`, unless it must be left alone, and adds the result to `results`. `is_same`
+    /// is whether the cluster's record with this name equals the backup's, or `None` if the cluster has no such record.
+    fn restore_record<T>(
         &mut self,
-        (kind, name): (&str, String),
+        kind: &str,
+        name: String,
         is_same: Option<bool>,
         put: impl FnOnce(&mut State) -> Result<T, Rejection>,
     ) {
-        let ended = self.state.why_ended(&endings::key(kind, &name), is_same.is_some());
-        let (result, reason) = match (is_same, ended) {
-            (Some(true), _) => (Became::Same, String::new()),
-            (_, Some(why)) => (Became::Kept, why.to_owned()),
-            (Some(false), _) if !self.replace => (Became::Kept, String::new()),
-            _ => {
-                let mut next = self.state.clone();
-                match put(&mut next) {
-                    Ok(_) => {
-                        *self.state = next;
-                        (if is_same.is_some() { Became::Replaced } else { Became::Added }, String::new())
-                    }
-                    Err(rejection) => (Became::Refused, rejection.message()),
+        let exists = is_same.is_some();
+        let (result, reason) = if is_same == Some(true) {
+            (RestoreResult::Same, String::new())
+        } else if let Some(why) = self.state.why_ended(&endings::key(kind, &name), exists) {
+            (RestoreResult::Kept, why.to_owned())
+        } else if exists && !self.replace {
+            (RestoreResult::Kept, String::new())
+        } else {
+            // Work on a copy, so that a refused record changes nothing.
+            let mut next = self.state.clone();
+            match put(&mut next) {
+                Ok(_) => {
+                    *self.state = next;
+                    (if exists { RestoreResult::Replaced } else { RestoreResult::Added }, String::new())
                 }
+                Err(rejection) => (RestoreResult::Refused, rejection.message()),
             }
         };
         self.results.push(RestoredRecord { kind: shown_kind(kind).to_owned(), name, result: result.into(), reason });
     }
 
-    fn rule(&mut self, rule: Rule, revisions: &[RevisionRecord]) {
+    fn restore_rule(&mut self, rule: Rule, revisions: &[RevisionRecord]) {
         let is_same = self.state.rules.get(rule.kind(), &rule.machines, &rule.name).map(|known| *known == rule);
-        let named = (rules::kind_name(rule.kind()), format!("{} of {}", rule.name, rule.machines));
+        let kind = rules::kind_name(rule.kind());
+        let name = format!("{} of {}", rule.name, rule.machines);
         let project = project_of(&rule).filter(|project| project.name == rule.name && rule.machines == "*");
-        if let Some(project) = project.filter(|_| self.state.supports(ClusterFeature::Revisions)) {
-            return self.project(named, project, revisions);
+        if self.state.supports(ClusterFeature::Revisions)
+            && let Some(project) = project
+        {
+            return self.restore_project(kind, name, project, revisions);
         }
         let change =
             ChangeRules { kind: rule.kind, machines: rule.machines.clone(), put: vec![rule], ..ChangeRules::default() };
-        self.one(named, is_same, |state| state.change_rules(change, None));
+        self.restore_record(kind, name, is_same, |state| state.change_rules(change, None));
     }
 
-    fn project(&mut self, named: (&str, String), saved: Project, revisions: &[RevisionRecord]) {
+    /// Restores a project with its revisions, without reopening what the cluster's own version has closed since the
+    /// backup.
+    fn restore_project(&mut self, kind: &str, name: String, saved: Project, revisions: &[RevisionRecord]) {
         let known = self.state.project(&saved.name);
         let (project, closed) = match &known {
             Some(known) => saved_projects::narrowed_project(saved, known),
@@ -79,28 +88,31 @@ impl Restoration<'_> {
         };
         let revisions = saved_projects::restored(self.state, &project, revisions);
         let is_same = known.map(|known| {
-            // A later one that has failed would still count as what the project is to become.
+            // A newer revision that has failed would still count as what the project should become, so a replacement
+            // must supersede it even if the served revision is the backup's.
             let is_newest = known.revision == self.state.last_revision(&known.name);
-            (is_newest || !self.replace) && saved_projects::is_served(self.state, [&project, &known], revisions.first())
+            (is_newest || !self.replace) && saved_projects::is_served(self.state, &project, &known, revisions.first())
         });
-        self.one(named, is_same, |state| saved_projects::put(state, &project, revisions));
-        if let Some(last) =
-            self.results.last_mut().filter(|last| matches!(last.result(), Became::Replaced | Became::Same))
+        self.restore_record(kind, name, is_same, |state| saved_projects::put(state, &project, revisions));
+        if let Some(last) = self
+            .results
+            .last_mut()
+            .filter(|last| matches!(last.result(), RestoreResult::Replaced | RestoreResult::Same))
         {
             last.reason = closed.unwrap_or_default();
         }
     }
 
-    fn limits(&mut self, limits: Limits) {
+    fn restore_default_limits(&mut self, limits: Limits) {
         let known = self.state.default_limits.filter(|known| *known != Limits::default());
-        self.one((LIMIT, "of new machines".to_owned()), known.map(|known| known == limits), |state| {
+        self.restore_record(LIMIT, "of new machines".to_owned(), known.map(|known| known == limits), |state| {
             state.default_limits = Some(limits);
             Ok(())
         });
     }
 
-    fn webhook(&mut self, webhook: WebhookRecord, positions: Vec<WebhookProgress>) {
-        // The cluster's own has come further.
+    fn restore_webhook(&mut self, webhook: WebhookRecord, positions: Vec<WebhookProgress>) {
+        // Compare only the definitions: the cluster's own webhook has delivered more since the backup.
         let defined = |record: &WebhookRecord| WebhookRecord {
             progress: None,
             last_group: 0,
@@ -108,7 +120,7 @@ impl Restoration<'_> {
             ..record.clone()
         };
         let is_same = self.state.webhook(&webhook.name).map(|known| defined(known) == defined(&webhook));
-        self.one((WEBHOOK, webhook.name.clone()), is_same, |state| {
+        self.restore_record(WEBHOOK, webhook.name.clone(), is_same, |state| {
             if is_same.is_some() {
                 webhooks::remove(state, &webhook.name)?;
             }
@@ -119,12 +131,12 @@ impl Restoration<'_> {
         });
     }
 
-    /// The machines that exist keep their limits: they may have had their own.
-    fn template(&mut self, template: TemplateRecord) {
+    /// Restores a template. Existing machines do not take its limits, because they may have had limits of their own.
+    fn restore_template(&mut self, template: TemplateRecord) {
         let defined = |record: &TemplateRecord| TemplateRecord { limits_set_at: None, ..record.clone() };
         let is_same = self.state.templates.get(&template.machines).map(|known| defined(known) == defined(&template));
         let TemplateRecord { machines, module, limits, quota, replicas, .. } = template;
-        self.one((TEMPLATE, machines.clone()), is_same, |state| {
+        self.restore_record(TEMPLATE, machines.clone(), is_same, |state| {
             state.templates.remove(&machines);
             let prefix = machines.clone();
             let quota = Some(quota);
@@ -134,9 +146,9 @@ impl Restoration<'_> {
     }
 }
 
-/// Whether a record was restored with which a new machine would reach the servers of its cluster, which may still run.
+/// Whether a restored record lets new machines reach outside servers, which the original cluster may still be using.
 fn lets_send(record: &RestoredRecord) -> bool {
-    matches!(record.result(), Became::Added | Became::Replaced)
+    matches!(record.result(), RestoreResult::Added | RestoreResult::Replaced)
         && matches!(&*record.kind, "destination" | "secret" | WEBHOOK)
 }
 
@@ -159,30 +171,36 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
     let mut restoration = Restoration { state, replace, results: Vec::new() };
     for record in access {
         let is_same = restoration.state.access.get(record.kind(), &record.name).map(|known| *known == record);
-        restoration.one((access::kind_name(record.kind()), record.name.clone()), is_same, |state| {
-            state.access.restore(record)
-        });
+        let kind = access::kind_name(record.kind());
+        restoration.restore_record(kind, record.name.clone(), is_same, |state| state.access.restore(record));
     }
-    rules.into_iter().for_each(|rule| restoration.rule(rule, &revisions));
-    default_limits.into_iter().for_each(|limits| restoration.limits(limits));
+    for rule in rules {
+        restoration.restore_rule(rule, &revisions);
+    }
+    if let Some(limits) = default_limits {
+        restoration.restore_default_limits(limits);
+    }
     if let Some(webhook) = webhook {
-        restoration.webhook(webhook, positions);
+        restoration.restore_webhook(webhook, positions);
     }
-    template.into_iter().for_each(|template| restoration.template(template));
+    if let Some(template) = template {
+        restoration.restore_template(template);
+    }
     let records = restoration.results;
+    // The backup's tombstones are added last, so that they do not block the backup's own records.
     state.inherit_endings(endings);
     state.holds_new_machines |= is_foreign && records.iter().any(lets_send);
     RestoredRecords { records, ..RestoredRecords::default() }.encode_to_vec().into()
 }
 
-/// What a command with this reply has changed, for the audit log: the names of a few records, or the numbers of many. `None`
-/// if it has changed nothing.
+/// What a command with this reply has changed, for the audit log: the names of a few records, or the numbers of many.
+/// `None` if it has changed nothing.
 pub(crate) fn detail(reply: &[u8]) -> Option<String> {
     /// Maximum number of records that are named. An audit record has room for no more.
     const NAMED_MAX: usize = 5;
     let mut changed = RestoredRecords::decode(reply).ok()?.records;
-    changed.retain(|record| matches!(record.result(), Became::Added | Became::Replaced));
-    let verb = |record: &RestoredRecord| if record.result() == Became::Added { "added" } else { "replaced" };
+    changed.retain(|record| matches!(record.result(), RestoreResult::Added | RestoreResult::Replaced));
+    let verb = |record: &RestoredRecord| if record.result() == RestoreResult::Added { "added" } else { "replaced" };
     let parts: Vec<String> = if changed.len() <= NAMED_MAX {
         changed.iter().map(|record| format!("{} {} {}", verb(record), record.kind, record.name)).collect()
     } else {
@@ -228,10 +246,10 @@ mod tests {
             (reply.records.iter().map(RestoredRecord::result).collect::<Vec<_>>(), keys)
         };
         let ada = token("ada", "read", 1);
-        assert_eq!(results(&[ada.clone(), ada], false), (vec![Became::Added, Became::Same], vec![1, 2]));
-        assert_eq!(results(&[token("ada", "admin", 5)], false), (vec![Became::Kept], vec![1, 2]));
+        assert_eq!(results(&[ada.clone(), ada], false), (vec![RestoreResult::Added, RestoreResult::Same], vec![1, 2]));
+        assert_eq!(results(&[token("ada", "admin", 5)], false), (vec![RestoreResult::Kept], vec![1, 2]));
         let bad = [token("ada", "unknown", 5), token("grace", "read", 2), token("grace", "read", 0)];
-        assert_eq!(results(&bad, true), (vec![Became::Refused; 3], vec![1, 2]));
-        assert_eq!(results(&[token("ada", "admin", 5)], true), (vec![Became::Replaced], vec![5, 6]));
+        assert_eq!(results(&bad, true), (vec![RestoreResult::Refused; 3], vec![1, 2]));
+        assert_eq!(results(&[token("ada", "admin", 5)], true), (vec![RestoreResult::Replaced], vec![5, 6]));
     }
 }

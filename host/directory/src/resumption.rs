@@ -1,5 +1,5 @@
-//! The orders by which a halted machine continues. They are in the directory, because the machine applies none of its own
-//! entries meanwhile, and because all replicas must follow the same orders.
+//! The orders by which a halted machine resumes. They are in the directory, because a halted machine applies none of
+//! its own entries, and because all of its replicas must follow the same orders.
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Outcome, Rejection};
@@ -22,7 +22,9 @@ pub(crate) fn resume(state: &mut State, order: ResumeMachine) -> Outcome {
         return Err(Rejection::module(Code::Aborted, message));
     }
     resumption.count += 1;
-    resumption.skipped.extend((order.skip > 0).then_some(order.skip));
+    if order.skip > 0 {
+        resumption.skipped.push(order.skip);
+    }
     resumption.skipped.drain(..resumption.skipped.len().saturating_sub(SKIPPED_MAX));
     resumption.stand_in = order.stand_in.or(resumption.stand_in);
     let machine = MachineRecord { resumption: Some(resumption), ..MachineRecord::clone(machine) };

@@ -1,4 +1,4 @@
-//! The revisions of projects. Owns which of them the cluster keeps, with their modules and pages.
+//! The revisions of projects: queries over them, and which of them the cluster keeps, with their modules and pages.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,7 +7,7 @@ use prost::Message as _;
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{RevisionRecord, RevisionRun},
-    v1::{Deployment, Revision, RevisionProgress, revision::Kind, revision_progress::State as Standing},
+    v1::{Deployment, Revision, RevisionProgress, revision::Kind, revision_progress::State as RevisionState},
 };
 
 use crate::state::State;
@@ -19,7 +19,7 @@ pub const REVISION_BYTES_MAX: usize = 360 << 10;
 pub(crate) const BYTES_MAX: usize = 32 << 20;
 /// Number of a project's newest revisions that are kept.
 const KEPT: usize = 10;
-/// The same for those of `telegraft dev`, where each edit brings a module.
+/// Number of the newest revisions that are kept under `telegraft dev`, where each edit brings a new module.
 const KEPT_FOR_DEV: usize = 3;
 
 /// The revision in a record.
@@ -41,15 +41,16 @@ pub(crate) fn files(revision: &Revision) -> BTreeSet<Digest> {
 
 /// The progress of a revision that needs no driver.
 pub(crate) fn done() -> RevisionProgress {
-    RevisionProgress { state: Standing::Done.into(), ..RevisionProgress::default() }
+    RevisionProgress { state: RevisionState::Done.into(), ..RevisionProgress::default() }
 }
 
 pub(crate) fn is_done(revision: &Revision) -> bool {
-    revision.progress.as_ref().is_some_and(|progress| progress.state() == Standing::Done)
+    revision.progress.as_ref().is_some_and(|progress| progress.state() == RevisionState::Done)
 }
 
-/// Whether a revision knows more than modules, routes and page. A rollback from or to a recorded one does not, and has only the
-/// digests of modules, like that.
+/// Whether a revision describes all of its project, including settings, secrets and limits. A recorded revision knows
+/// only modules, routes and the page. So does a rollback from or to a recorded one, which is recognized by modules that
+/// have nothing but a digest.
 #[must_use]
 pub fn is_whole(revision: &Revision) -> bool {
     let machines = revision.manifest.iter().flat_map(|manifest| &manifest.machines);
@@ -96,7 +97,7 @@ impl State {
         self.revision_record(project, number).is_some_and(|record| record.catch_up.is_some())
     }
 
-    /// Whether the steps of a revision still count.
+    /// Whether the directory still accepts the steps of a revision: it is running, or owes machines.
     #[must_use]
     pub fn takes_steps_of(&self, project: &str, number: u64) -> bool {
         self.is_running(project, number) || self.is_owing(project, number)
@@ -123,7 +124,8 @@ impl State {
         self.revisions.values().map(|record| record.encoded_len()).sum()
     }
 
-    /// Stores a revision, and keeps those of its files that the cluster has. It supersedes what the one before still owes.
+    /// Stores a revision, and keeps those of its files that the cluster has. An earlier revision stops owing its
+    /// machines.
     pub(crate) fn add_revision(&mut self, project: &str, revision: &Revision, run: Option<RevisionRun>) {
         let superseded = self.owing_revisions().find(|record| record.project == project).cloned();
         if let Some(superseded) = superseded {
@@ -147,18 +149,21 @@ impl State {
         }
     }
 
-    /// Forgets a project's old revisions. However many have failed, a plan finds what was last deployed, and a rollback its target.
+    /// Removes a project's old revisions. Some are kept regardless of their age, so that even after many failures a
+    /// plan finds what was last deployed, and a rollback finds its target.
     pub(crate) fn prune_revisions(&mut self, project: &str) {
         let all = self.revisions(project);
         let served = self.project(project).map_or(0, |record| record.revision);
         let finished = || all.iter().filter(|one| is_done(one));
+        // The newest, the served and the newest finished revision are needed, each with the target of its rollback.
         let starts = [all.first(), all.iter().find(|one| one.number == served), finished().next()];
         let mut needed: BTreeSet<u64> = starts.into_iter().flatten().flat_map(|one| [one.number, one.before]).collect();
         needed.extend(finished().find(|one| one.kind() != Kind::Rollback).map(|one| one.number));
         needed.extend(all.first().map(|newest| newest.origin));
         let is_full = self.revisions_bytes() > BYTES_MAX;
         for (age, one) in all.iter().enumerate().filter(|(_, one)| !needed.contains(&one.number)) {
-            if is_full || age >= if one.for_dev { KEPT_FOR_DEV } else { KEPT } {
+            let kept_count = if one.for_dev { KEPT_FOR_DEV } else { KEPT };
+            if is_full || age >= kept_count {
                 self.revisions.remove(&(project.to_owned(), one.number));
             }
         }

@@ -131,8 +131,8 @@ impl fmt::Display for Permission {
     }
 }
 
-/// A role for the whole cluster (`ROLE`), for one machine (`ROLE@NAME`), or for all machines whose names begin with a prefix
-/// (`ROLE@PREFIX*`).
+/// A role for the whole cluster (`ROLE`), for one machine (`ROLE@NAME`), or for all machines whose names begin with a
+/// prefix (`ROLE@PREFIX*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant<'a> {
     /// The role's name.
@@ -191,7 +191,8 @@ pub fn check_machines(machines: &str) -> Result<(), String> {
     Err(format!("{shown:?} names no machines: write NAME, PREFIX* or *, in lowercase"))
 }
 
-/// All texts that stand for a machine, or for all machines of a prefix: `*` first, and the text itself last.
+/// All patterns that cover a machine, or all machines of a prefix, from the widest to the narrowest. For `ab`, these
+/// are `*`, `a*`, `ab*` and `ab`.
 pub(crate) fn patterns_of(machines: &str) -> impl DoubleEndedIterator<Item = String> + use<> {
     let name = Selector(machines).prefix().unwrap_or(machines);
     let prefixes = (0..=name.len().min(MACHINES_BYTES_MAX)).filter_map(|end| Some(format!("{}*", name.get(..end)?)));

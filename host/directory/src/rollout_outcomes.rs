@@ -1,12 +1,12 @@
-//! Which machines belong to a rollout, and what has become of each. They are known by their groups, so a rollout follows them
-//! through renames, and forgets those that are dropped.
+//! Which machines belong to a rollout, and what has become of each. They are known by their groups, so a rollout
+//! follows them through renames, and forgets those that are dropped.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use telegraft_ports::cut;
 use telegraft_proto::{
     Selector,
-    internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as Standing},
+    internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as RolloutState},
 };
 
 use crate::{cluster_modules::prefix_covers, state::State};
@@ -61,7 +61,7 @@ fn failure(machines: &FailedMachines) -> Reached<'_> {
     if machines.are_unavailable { Reached::Unavailable(&machines.reason) } else { Reached::Refused(&machines.reason) }
 }
 
-/// The groups that have failed in this way.
+/// The list of the groups that have failed for this reason and in this way. It is created if it is missing.
 fn failed<'a>(all: &'a mut Vec<FailedMachines>, reason: &str, are_unavailable: bool) -> &'a mut Vec<u64> {
     let find = |reason: &str| all.iter().position(|one| one.reason == reason && one.are_unavailable == are_unavailable);
     let reason = cut(reason, REASON_BYTES_MAX);
@@ -91,16 +91,16 @@ pub struct Tally {
 }
 
 impl State {
-    /// The machines of a rollout with their outcomes: those that have its prefix, by name, and then those that had it. Those that
-    /// its revision has deferred are not among them.
+    /// The machines of a rollout with their outcomes: first those that have its prefix, by name, and then those that
+    /// were renamed away from it. Machines that its revision has deferred are left out.
     pub fn reached<'s>(
         &'s self,
         rollout: &'s RolloutRecord,
     ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
         let all = self.named(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
         let all = all.filter(move |machine| rollout.deferred.binary_search(&machine.group).is_err());
-        // Machines that have come after its end are not its own.
-        let is_over = matches!(rollout.state(), Standing::Done | Standing::RolledBack);
+        // A machine without an outcome in a finished rollout was created after its end, and does not belong to it.
+        let is_over = matches!(rollout.state(), RolloutState::Done | RolloutState::RolledBack);
         let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));
         all.filter(move |(_, reached)| !is_over || *reached != Reached::Pending)
     }
@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    /// Has the rollouts of a machine follow it, before it gets the name `to`.
+    /// Keeps a machine in its rollouts although its new name, `to`, lacks their prefix. Call this before the rename.
     pub(crate) fn follow_rename(&mut self, machine: &MachineRecord, to: &str) {
         for (number, rollout) in &self.rollouts.clone() {
             if prefix_covers(&rollout.machines, &machine.name) && !prefix_covers(&rollout.machines, to) {

@@ -10,10 +10,11 @@ use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection, cut};
 use telegraft_proto::internal::{
     ChangeRollout, ReportRollout, RolloutRecord, WayBack,
-    rollout_record::{Stage, State as Standing},
+    rollout_record::{Stage, State as RolloutState},
 };
 
 use crate::{
+    audit::AuditEvent,
     cluster_modules::{check_prefix, prefix_covers},
     features::ClusterFeature,
     rollout_outcomes::{REASON_BYTES_MAX, Reached, Tally},
@@ -46,29 +47,31 @@ pub fn does_the_same(one: &RolloutRecord, other: &RolloutRecord) -> bool {
 
 /// A rollout's state, for people.
 #[must_use]
-pub fn standing_name(standing: Standing) -> &'static str {
-    match standing {
-        Standing::Unspecified | Standing::Running => "running",
-        Standing::Paused => "paused",
-        Standing::Stopped => "stopped",
-        Standing::Done => "done",
-        Standing::RolledBack => "rolled back",
-        Standing::Canceled => "canceled",
+pub fn standing_name(state: RolloutState) -> &'static str {
+    match state {
+        RolloutState::Unspecified | RolloutState::Running => "running",
+        RolloutState::Paused => "paused",
+        RolloutState::Stopped => "stopped",
+        RolloutState::Done => "done",
+        RolloutState::RolledBack => "rolled back",
+        RolloutState::Canceled => "canceled",
     }
 }
 
-/// Starts a rollout, or returns the open one that does the same. It replaces stopped ones whose machines are among its own.
-pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
-    check_prefix(&asked.machines).or_else(|rule| refuse(Code::InvalidArgument, rule))?;
-    let RolloutRecord { max_failures, at_once, started_us: time_us, .. } = asked;
-    if let Some(same) = state.rollouts.values().find(|known| known.is_open() && does_the_same(known, &asked)) {
+/// Starts a rollout, and replies with its record. If an open rollout already does the same, that one is returned
+/// instead, and is resumed if it had stopped. A new rollout cancels the stopped rollouts whose prefixes it covers.
+pub(crate) fn start(state: &mut State, request: RolloutRecord) -> Outcome {
+    check_prefix(&request.machines).or_else(|rule| refuse(Code::InvalidArgument, rule))?;
+    let RolloutRecord { max_failures, at_once, started_us: time_us, .. } = request;
+    if let Some(same) = state.rollouts.values().find(|known| known.is_open() && does_the_same(known, &request)) {
         let mut same = RolloutRecord::clone(same);
-        same.deferred.extend(&asked.deferred);
+        same.deferred.extend(&request.deferred);
         same.deferred.sort_unstable();
         same.deferred.dedup();
-        if same.state() == Standing::Stopped {
-            (same.max_failures, same.at_once) = (max_failures, at_once);
-            same.pause_after_first = asked.pause_after_first;
+        if same.state() == RolloutState::Stopped {
+            same.max_failures = max_failures;
+            same.at_once = at_once;
+            same.pause_after_first = request.pause_after_first;
             resume(state, &mut same, time_us);
         }
         return Ok(put(state, same));
@@ -80,7 +83,7 @@ pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
         renamed: Vec::new(),
         templates: Vec::new(),
         spared: Vec::new(),
-        ..asked
+        ..request
     };
     if state.reached(&rollout).next().is_none() && rollout_templates::following(state, &rollout).next().is_none() {
         return refuse(
@@ -98,21 +101,22 @@ pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
     Ok(put(state, rollout))
 }
 
-/// The stopped rollouts that end when this one is opened. Refuses it if another one is in its way.
+/// The stopped rollouts that are canceled when `rollout` is opened. Refuses `rollout` if it overlaps any other open
+/// rollout, or if too many are open.
 fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutRecord>>, Rejection> {
     let open = || state.rollouts.values().filter(|other| other.is_open() && other.number != rollout.number);
     let overlapping: Vec<_> =
         open().filter(|one| prefixes_overlap(&one.machines, &rollout.machines)).cloned().collect();
-    let gives_way = |other: &RolloutRecord| {
-        other.state() == Standing::Stopped
+    let is_replaceable = |other: &RolloutRecord| {
+        other.state() == RolloutState::Stopped
             && other.number < rollout.number
             && prefix_covers(&rollout.machines, &other.machines)
     };
-    if let Some(other) = overlapping.iter().find(|other| !gives_way(other)) {
+    if let Some(other) = overlapping.iter().find(|other| !is_replaceable(other)) {
         let number = other.number;
-        let standing = standing_name(other.state());
+        let state_name = standing_name(other.state());
         let message = format!(
-            "rollout {number} for {} is {standing}: let it finish, or end it with `telegraft rollout cancel {number}`",
+            "rollout {number} for {} is {state_name}: let it finish, or end it with `telegraft rollout cancel {number}`",
             other.machines
         );
         return refuse(Code::FailedPrecondition, message);
@@ -127,7 +131,7 @@ fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutR
 fn replace(state: &mut State, replaced: Vec<Arc<RolloutRecord>>, by: u64, time_us: u64) {
     for old in replaced {
         let mut old = RolloutRecord::clone(&old);
-        enter(&mut old, Standing::Canceled, format!("rollout {by} has replaced it"), time_us);
+        enter(&mut old, RolloutState::Canceled, format!("rollout {by} has replaced it"), time_us);
         put(state, old);
     }
 }
@@ -140,16 +144,18 @@ pub(crate) fn change(state: &mut State, change: &ChangeRollout) -> Outcome {
     let mut rollout = RolloutRecord::clone(rollout);
     rollout.max_failures = change.max_failures.unwrap_or(rollout.max_failures);
     match (rollout.state(), change.state(), change.back) {
-        (_, Standing::Running, Some(back)) => roll_back(state, &mut rollout, back, time_us)?,
-        (Standing::Paused | Standing::Stopped, Standing::Running, _) => resume(state, &mut rollout, time_us),
-        (Standing::Running, to @ Standing::Paused, _)
-        | (Standing::Running | Standing::Paused | Standing::Stopped, to @ Standing::Canceled, _) => {
+        (_, RolloutState::Running, Some(back)) => roll_back(state, &mut rollout, back, time_us)?,
+        (RolloutState::Paused | RolloutState::Stopped, RolloutState::Running, _) => {
+            resume(state, &mut rollout, time_us)
+        }
+        (RolloutState::Running, to @ RolloutState::Paused, _)
+        | (RolloutState::Running | RolloutState::Paused | RolloutState::Stopped, to @ RolloutState::Canceled, _) => {
             enter(&mut rollout, to, String::new(), time_us);
         }
         // The command was repeated, or has come when there was nothing left to do.
-        (Standing::Running | Standing::Done | Standing::RolledBack, Standing::Running, _)
-        | (Standing::Paused | Standing::Stopped, Standing::Paused, _)
-        | (Standing::Canceled, Standing::Canceled, _) => {}
+        (RolloutState::Running | RolloutState::Done | RolloutState::RolledBack, RolloutState::Running, _)
+        | (RolloutState::Paused | RolloutState::Stopped, RolloutState::Paused, _)
+        | (RolloutState::Canceled, RolloutState::Canceled, _) => {}
         (from, ..) => return refuse(Code::FailedPrecondition, format!("rollout {number} is {}", standing_name(from))),
     }
     Ok(put(state, rollout))
@@ -161,16 +167,17 @@ pub fn unknown_rollout(number: u64) -> String {
     format!("there is no rollout {number}: `telegraft rollout list` shows those that the cluster keeps")
 }
 
+/// Turns a rollout around, so that its driver rolls its machines back. Repeating the command changes nothing.
 fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time_us: u64) -> Result<(), Rejection> {
-    // Its machines have forgotten the activations that it has undone.
+    // A rollout that returns to an earlier module has made its machines forget the activations that it undid.
     if rollout.returns {
         let message =
             format!("rollout {} is a rollback itself: deploy or activate the module that you want", rollout.number);
         return refuse(Code::FailedPrecondition, message);
     }
     let is_needless = match rollout.state() {
-        Standing::Running => rollout.back == Some(back),
-        Standing::RolledBack => !back.of_all && !can_return_templates(state, rollout),
+        RolloutState::Running => rollout.back == Some(back),
+        RolloutState::RolledBack => !back.of_all && !can_return_templates(state, rollout),
         _ => false,
     };
     if is_needless {
@@ -184,20 +191,24 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
     if state.supports(ClusterFeature::RolloutTemplates)
         && let Some(before) = rollout.back
     {
+        // The rollback is repeated, perhaps now to discard writes. A machine that has not refused to roll back without
+        // that must keep its writes, so it is listed as spared.
         let stays = |group: &u64| !before.discards || rollout.spared.binary_search(group).is_ok();
         let others = state.reached(rollout).filter(|(_, reached)| !matches!(reached, Reached::Refused(_)));
         let spared: BTreeSet<u64> = others.map(|(machine, _)| machine.group).filter(stays).collect();
         rollout.spared = spared.into_iter().collect();
     }
-    // The revision may have reached them since.
+    // The revision may have given the module to its deferred machines since, so the rollback includes them.
     rollout.deferred.clear();
-    // Each machine says again what has become of it.
-    (rollout.back, rollout.outcomes) = (Some(WayBack { of_all, ..back }), None);
+    rollout.back = Some(WayBack { of_all, ..back });
+    // The driver reports a new outcome for each machine.
+    rollout.outcomes = None;
     resume(state, rollout, time_us);
     Ok(())
 }
 
-/// Whether a template has got the module of a rollout again that was rolled back, and could return to its earlier one.
+/// Whether a template has the module of a rolled-back rollout again, and the rollout knows the template's earlier
+/// module.
 fn can_return_templates(state: &State, rollout: &RolloutRecord) -> bool {
     state.templates_with(rollout).any(|machines| rollout.templates.iter().any(|one| one.machines == machines))
 }
@@ -211,22 +222,25 @@ fn resume(state: &mut State, rollout: &mut RolloutRecord, time_us: u64) {
     } else if !failed.is_empty() || rollout.stage() != Stage::Rest {
         rollout.set_stage(Stage::Compiling);
     } else if state.supports(ClusterFeature::RolloutTemplates)
-        && rollout.state() == Standing::Paused
+        && rollout.state() == RolloutState::Paused
         && rollout.templates.is_empty()
     {
+        // The templates were left alone while the rollout paused after its first machines. Now the operator has
+        // approved.
         rollout_templates::hand_over(state, rollout);
     }
     rollout.turn = state.index;
-    enter(rollout, Standing::Running, String::new(), time_us);
+    enter(rollout, RolloutState::Running, String::new(), time_us);
 }
 
-fn enter(rollout: &mut RolloutRecord, standing: Standing, why: String, time_us: u64) {
-    rollout.set_state(standing);
-    (rollout.why, rollout.changed_us) = (why, time_us);
+fn enter(rollout: &mut RolloutRecord, new_state: RolloutState, why: String, time_us: u64) {
+    rollout.set_state(new_state);
+    rollout.why = why;
+    rollout.changed_us = time_us;
 }
 
-/// Records a driver's progress. The directory itself decides that a rollout is over, so no machine that was created meanwhile
-/// is left out.
+/// Records a driver's progress. The directory itself decides that a rollout is over, so no machine that was created
+/// meanwhile is left out.
 pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
     let Some(rollout) = state.rollouts.get(&report.number).filter(|known| known.turn == report.turn) else {
         return Bytes::new();
@@ -234,7 +248,7 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
     let mut rollout = RolloutRecord::clone(rollout);
     // Steps that were under way at a pause still count.
     report.outcomes.iter().for_each(|outcomes| state.add_outcomes(&mut rollout, outcomes));
-    if rollout.state() == Standing::Running {
+    if rollout.state() == RolloutState::Running {
         let was_on_trial = rollout.stage() != Stage::Rest;
         // A deposed driver may report a stage that is over.
         if was_on_trial && report.stage() != Stage::Unspecified {
@@ -243,13 +257,15 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
         if !report.first.is_empty() {
             rollout.first = report.first.iter().copied().take(FIRST_MAX).collect();
         }
-        if let Some((standing, why)) = verdict(&rollout, state.tally(&rollout), &report.stop) {
-            rollout.pause_after_first &= standing != Standing::Paused;
-            enter(&mut rollout, standing, why, report.time_us);
+        if let Some((new_state, why)) = verdict(&rollout, state.tally(&rollout), &report.stop) {
+            rollout.pause_after_first &= new_state != RolloutState::Paused;
+            enter(&mut rollout, new_state, why, report.time_us);
         }
-        // While the operator judges the first machines, new ones get the old module.
-        let is_judged = state.supports(ClusterFeature::RolloutTemplates) && rollout.state() == Standing::Paused;
-        if was_on_trial && !is_judged && (rollout.stage() == Stage::Rest || rollout.state() == Standing::Done) {
+        // While the operator inspects the first machines, new machines still get the old module.
+        let awaits_operator =
+            state.supports(ClusterFeature::RolloutTemplates) && rollout.state() == RolloutState::Paused;
+        if was_on_trial && !awaits_operator && (rollout.stage() == Stage::Rest || rollout.state() == RolloutState::Done)
+        {
             rollout_templates::hand_over(state, &mut rollout);
         }
     }
@@ -257,27 +273,29 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
     Bytes::new()
 }
 
-/// The state in which a running rollout does not go on, and why; `None` if it goes on.
-fn verdict(rollout: &RolloutRecord, tally: Tally, stop: &str) -> Option<(Standing, String)> {
-    let goes_back = rollout.back.is_some();
+/// The state that a running rollout must enter, with the reason; `None` if it keeps running. `stop` is the driver's
+/// reason to stop, or empty.
+fn verdict(rollout: &RolloutRecord, tally: Tally, stop: &str) -> Option<(RolloutState, String)> {
+    let is_rollback = rollout.back.is_some();
     let failures = [(tally.refused, "refused"), (tally.unavailable, "did not answer")];
     let failures = failures.into_iter().filter(|(count, _)| *count > 0);
     let failures: Vec<_> =
         failures.map(|(count, how)| format!("{count} of its {} machines {how}", tally.total)).collect();
     if !stop.is_empty() {
-        Some((Standing::Stopped, cut(stop, REASON_BYTES_MAX).to_owned()))
-    } else if (!goes_back && tally.refused > rollout.max_failures) || (tally.pending == 0 && !failures.is_empty()) {
-        Some((Standing::Stopped, failures.join(", and ")))
+        Some((RolloutState::Stopped, cut(stop, REASON_BYTES_MAX).to_owned()))
+    } else if (!is_rollback && tally.refused > rollout.max_failures) || (tally.pending == 0 && !failures.is_empty()) {
+        Some((RolloutState::Stopped, failures.join(", and ")))
     } else if tally.pending == 0 {
-        Some((if goes_back { Standing::RolledBack } else { Standing::Done }, String::new()))
-    } else if !goes_back && rollout.pause_after_first && rollout.stage() == Stage::Rest {
-        Some((Standing::Paused, "its first machines have the module".to_owned()))
+        Some((if is_rollback { RolloutState::RolledBack } else { RolloutState::Done }, String::new()))
+    } else if !is_rollback && rollout.pause_after_first && rollout.stage() == Stage::Rest {
+        Some((RolloutState::Paused, "its first machines have the module".to_owned()))
     } else {
         None
     }
 }
 
-/// Stores a rollout, and forgets the closed ones that have not changed for the longest time. Returns the command's reply.
+/// Stores a rollout, and forgets the closed ones that have not changed for the longest time. Returns the command's
+/// reply.
 fn put(state: &mut State, rollout: RolloutRecord) -> Bytes {
     let reply = rollout.encode_to_vec().into();
     state.rollouts.insert(rollout.number, Arc::new(rollout));
@@ -291,21 +309,21 @@ fn put(state: &mut State, rollout: RolloutRecord) -> Bytes {
     reply
 }
 
-/// What the audit log records of a command that has changed a rollout's state: the action, its target, and the details.
-pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(String, String, String)> {
+/// Describes for the audit log how a command has changed a rollout. `None` if its state and its turn are unchanged.
+pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<AuditEvent> {
     let old = before.rollouts.get(&number);
     let new = after.rollouts.get(&number)?;
     let action = match new.state() {
         _ if old.is_some_and(|old| (old.state, old.turn) == (new.state, new.turn)) => return None,
-        Standing::Running if new.back.is_some() && old.is_none_or(|old| !old.is_open() || old.back != new.back) => {
+        RolloutState::Running if new.back.is_some() && old.is_none_or(|old| !old.is_open() || old.back != new.back) => {
             "rollout.rollback"
         }
-        Standing::Running if old.is_none() => "rollout.start",
-        Standing::Running | Standing::Unspecified => "rollout.resume",
-        Standing::Paused => "rollout.pause",
-        Standing::Stopped => "rollout.stop",
-        Standing::Done | Standing::RolledBack => "rollout.finish",
-        Standing::Canceled => "rollout.cancel",
+        RolloutState::Running if old.is_none() => "rollout.start",
+        RolloutState::Running | RolloutState::Unspecified => "rollout.resume",
+        RolloutState::Paused => "rollout.pause",
+        RolloutState::Stopped => "rollout.stop",
+        RolloutState::Done | RolloutState::RolledBack => "rollout.finish",
+        RolloutState::Canceled => "rollout.cancel",
     };
     let module = new.module.as_ref()?;
     let digest = Digest::try_from(&*module.digest).ok()?.to_string();
@@ -319,5 +337,5 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(St
     if !new.why.is_empty() {
         detail.push_str(&format!(": {}", new.why));
     }
-    Some((action.to_owned(), new.machines.clone(), detail))
+    Some(AuditEvent::new(action, new.machines.clone(), detail))
 }

@@ -4,14 +4,15 @@ use bytes::Bytes;
 use telegraft_ports::{Code, Rejection};
 use telegraft_proto::internal::{AccessRecord, RotateToken};
 
-/// The time from the creation of a token's secret to its expiry, in microseconds. `None` if it never expires, or if it was
-/// created below the level of [`TokenRotation`](crate::ClusterFeature::TokenRotation).
+/// The time from the creation of a token's secret to its expiry, in microseconds. `None` if it never expires, or if it
+/// was created below the level of [`TokenRotation`](crate::ClusterFeature::TokenRotation).
 #[must_use]
 pub fn token_life_us(token: &AccessRecord) -> Option<u64> {
     (token.expires_us != 0 && token.issued_us != 0).then(|| token.expires_us.saturating_sub(token.issued_us))
 }
 
-/// A token after its rotation. No former secret works longer than it would have without it.
+/// A token's record after its rotation. One former secret may keep working during the overlap, but never longer than it
+/// would have without the rotation.
 pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<AccessRecord, Rejection> {
     let name = &token.name;
     let now_us = rotation.issued_us;
@@ -28,14 +29,16 @@ pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<Ac
             ));
         }
     };
+    // At most one former secret keeps working: the one that is replaced now (`newer`), or the one before it.
     let newer = (&token.key, if token.expires_us == 0 { u64::MAX } else { token.expires_us });
     let (old_key, until_us) = match rotation.keeps_older {
-        // The time of one host must not decide for how long the others accept a secret that is to end at once.
+        // Without an overlap, the former secret is dropped rather than given an expiry: a host whose clock is behind
+        // would otherwise keep accepting it.
         _ if rotation.overlap_s == 0 => (&Bytes::new(), 0),
         _ if token.old_expires_us <= now_us => newer,
         Some(true) => (&token.old_key, token.old_expires_us),
         Some(false) => newer,
-        // Nobody may have the newer one, if the reply to its rotation was lost.
+        // The caller must choose: if the reply to the last rotation was lost, nobody has the newer secret.
         None => {
             return refuse(format!(
                 "the token {name} was rotated before, and its former secret still works. Say which of the two is in use and \

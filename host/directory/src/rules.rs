@@ -1,5 +1,5 @@
-//! The rules that operators give the machines with a name or a prefix: destinations, secrets and settings. Owns which of them
-//! apply to a machine. A rule belongs to the name, whether or not a machine has it.
+//! The rules that operators give the machines with a name or a prefix: destinations, secrets and settings. This file
+//! decides which of them apply to a machine. A rule belongs to the name, whether or not a machine has that name.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,11 +13,15 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 
-use crate::roles::{check_machines, patterns_of};
+use crate::{
+    audit::AuditEvent,
+    roles::{check_machines, patterns_of},
+};
 
-/// Maximum number of settings, and their size in bytes; the same for destinations and secrets together. Each host has them in
-/// memory, and they are one message.
+/// Maximum number of settings. All other rules together have the same limit. Each host has the rules in memory, and
+/// they are sent in one message.
 pub(crate) const RULES_MAX: usize = 25_000;
+/// Maximum size of all settings, in bytes. All other rules together have the same limit.
 pub(crate) const BYTES_MAX: usize = 4 << 20;
 /// Maximum length of a name that a refusal repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 300;
@@ -27,7 +31,8 @@ const NAME_BYTES_SHOWN_MAX: usize = 300;
 pub struct Rules {
     /// By [`id`].
     pub(crate) records: OrdMap<String, Arc<Rule>>,
-    /// Index of the newest entry that may have changed what prefixes give a machine; 0 if no prefix has ever had settings.
+    /// Index of the newest entry that may have changed what prefixes give a machine; 0 if no prefix has ever had
+    /// settings.
     pub settings_version: Index,
 }
 
@@ -100,7 +105,7 @@ impl Rules {
     }
 
     pub(crate) fn insert(&mut self, rule: Rule) {
-        // Decoded bytes share their memory with the whole batch of entries.
+        // Copy the bytes: decoded ones share their memory with the whole batch of entries, and would keep it alive.
         let [encrypted, old_encrypted, project] =
             [&rule.encrypted, &rule.old_encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
         let rule = Rule { encrypted, old_encrypted, project, ..rule };
@@ -137,6 +142,7 @@ impl Rules {
                 RuleKind::Setting => settings::check(&rule.name, &rule.value),
             }
             .map_err(invalid)?;
+            // `replaces` makes this a compare-and-swap on a secret's encrypted value.
             if replaces.is_some()
                 && replaces.as_ref() != self.get(kind, &machines, &rule.name).map(|old| &old.encrypted)
             {
@@ -154,8 +160,8 @@ impl Rules {
         Ok(Bytes::new())
     }
 
-    /// Checks the room of the settings, or that of the other rules. They share none, because whoever has a prefix of their own
-    /// can add settings, and must not keep an admin from replacing a secret.
+    /// Checks the total number and size of the settings, or of the other rules. The two have separate limits, because
+    /// whoever administers a prefix can add settings, and must not be able to keep an admin from replacing a secret.
     fn check_room(&self, of_settings: bool) -> Result<(), Rejection> {
         let counted = self.records.values().filter(|rule| (rule.kind() == RuleKind::Setting) == of_settings);
         let (count, bytes) = counted.fold((0, 0), |(count, bytes), rule| (count + 1, bytes + rule.encoded_len()));
@@ -190,8 +196,9 @@ impl Rules {
     }
 }
 
-/// The action, the target and the details of a change, for the audit log. They have no value of a secret or a setting.
-pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> (String, String, String) {
+/// Describes a change for the audit log, without the value of any secret or setting. Tombstones are parsed from these
+/// texts.
+pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> AuditEvent {
     let kind = change.kind();
     let machines = &change.machines;
     let is_same_value = |new: &Rule| before.get(kind, machines, &new.name).is_some_and(|old| old.set_us == new.set_us);
@@ -209,7 +216,7 @@ pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> (String, String,
     });
     let unset = if kind == RuleKind::Setting { "unset " } else { "" };
     let detail: Vec<String> = put.chain(change.remove.iter().map(|name| format!("{unset}{name}"))).collect();
-    (format!("{}.{verb}", kind_name(kind)), machines.clone(), detail.join(", "))
+    AuditEvent::new(format!("{}.{verb}", kind_name(kind)), machines.clone(), detail.join(", "))
 }
 
 #[cfg(test)]

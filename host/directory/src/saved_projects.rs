@@ -1,5 +1,5 @@
-//! What a backup has of a project, and what a restore makes of that: the revision of its moment, with no route or domain that
-//! was closed since. A backup has no progress, so no deployment continues after a restore.
+//! What a backup has of a project, and what a restore makes of that: the revision of its moment, with no route or
+//! domain that was closed since. A backup has no progress, so no deployment continues after a restore.
 
 use prost::Message as _;
 use telegraft_ports::Rejection;
@@ -32,11 +32,13 @@ pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
     saved
 }
 
-/// A project as it was `then`, without what it has closed by `now`. Also returns a sentence about that, if there is any.
+/// A project as it was `then`, without the routes and domains that it has closed or restricted by `now`. Also returns a
+/// sentence for people that lists them, if there are any.
 #[must_use]
 pub fn narrowed_project(mut then: Project, now: &Project) -> (Project, Option<String>) {
     let closed = closing::narrow(&mut then, now);
-    // A restore removes nothing that later deployments have set, so the next one must be able to.
+    // A restore does not remove what later deployments have set. The project must still own those records, so that its
+    // next deployment can remove them.
     then.owned = union(&then.owned, now.owned.iter().cloned());
     let note = (!closed.is_empty())
         .then(|| format!("what {} has closed or restricted since stays so: {}", then.name, closed.join(", ")));
@@ -48,23 +50,27 @@ pub(crate) fn restored(state: &State, project: &Project, saved: &[RevisionRecord
     let find = |number| saved.iter().find(|one| one.project == project.name && one.number == number).map(decoded);
     let Some(mut served) = find(project.revision) else { return recorded_revisions(project) };
     served.manifest.get_or_insert_default().deployment.clone_from(&project.current);
-    // It must not stay a rollback. Plans look past those, and would take the restored settings for changes by operators.
+    // The revision must not keep the kind `Rollback`: plans skip rollbacks, and would take the restored settings for
+    // changes that operators have made.
     let (kind, origin) = if is_whole(&served) { (Kind::Restored, served.number) } else { (Kind::Recorded, 0) };
-    (served.kind, served.origin) = (kind.into(), origin);
+    served.kind = kind.into();
+    served.origin = origin;
     let target = find(served.before);
     let mut both: Vec<_> = [Revision { submitted_us: 0, ..served }].into_iter().chain(target).collect();
     let machines = both.iter_mut().flat_map(|one| &mut one.manifest).flat_map(|manifest| &mut manifest.machines);
     for module in machines.filter_map(|one| one.module.as_mut()) {
-        // With these, a command line would not upload it.
+        // The cluster lacks this module. If the revision kept its name and inputs, a command line would not upload it.
         if !module.digest.parse().is_ok_and(|digest| state.has_module(&digest)) {
-            (module.name, module.inputs) = (String::new(), String::new());
+            module.name = String::new();
+            module.inputs = String::new();
         }
     }
     both
 }
 
-/// Whether the cluster, which has the `known` record, serves the `restored` revision of a project.
-pub(crate) fn is_served(state: &State, [project, known]: [&Project; 2], restored: Option<&Revision>) -> bool {
+/// Whether the cluster already serves the `restored` revision of `project`. `known` is the cluster's record of that
+/// project.
+pub(crate) fn is_served(state: &State, project: &Project, known: &Project, restored: Option<&Revision>) -> bool {
     let manifest = state.revision(&known.name, known.revision).and_then(|served| served.manifest);
     project.current == known.current
         && restored.is_none_or(|restored| restored.kind() == Kind::Recorded || restored.manifest == manifest)

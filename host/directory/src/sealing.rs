@@ -1,6 +1,7 @@
-//! The directory's part in taking a name away from a machine. The intent is recorded here, then the machine's log gets a fence
-//! with the next epoch, and only then the name changes. Owns the epochs: raising one ends an intent, whether the name has
-//! changed or not, and lets calls by the machine's present name pass the fence.
+//! The directory's part in taking a name away from a machine. First the intent is recorded here, then the machine's log
+//! gets a fence with the next epoch, and only then does the name change. Raising a machine's epoch in the directory
+//! ends the intent, whether or not the name has changed, and lets calls under the machine's present name pass the
+//! fence.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -25,7 +26,8 @@ pub(crate) fn begin(state: &mut State, needed: &Fences) -> Bytes {
     needed.encode_to_vec().into()
 }
 
-/// Ends the intent of a change for which the machines were `sealed`. Refuses the change if it has `needed` other fences.
+/// Ends the intent of a drop or a rename, for which the fences `sealed` were set. Refuses the change if these are no
+/// longer the `needed` fences. `sealed` is `None` for a command that has sealed nothing.
 pub(crate) fn finish(state: &mut State, sealed: Option<&Fences>, needed: &Fences) -> Result<(), Rejection> {
     match sealed {
         None => Ok(()),

@@ -1,8 +1,10 @@
-//! Keeps one prefix from using up the cluster's room for settings, destinations and secrets, templates, and open rollouts.
+//! Keeps one prefix from using up the cluster's capacity for settings, destinations and secrets, templates, and open
+//! rollouts.
 //!
-//! A prefix may grow only if it leaves as much free as it has, up to a reserve. For a tenant, who administers only that prefix, the
-//! reserve is half of the room. For whoever administers the whole cluster it is a sixteenth, and the prefix is the first part of
-//! the name.
+//! A prefix may grow only if it leaves as much free as it already uses, up to a reserve. For a tenant, who administers
+//! only that prefix, the reserve is half of the capacity. So of 1,000 templates, a first tenant can get 500, and a
+//! second one 250. For whoever administers the whole cluster, the reserve is a sixteenth, and the prefix is the first
+//! part of the name.
 
 use prost::Message as _;
 use telegraft_ports::{Code, Rejection};
@@ -13,13 +15,14 @@ use telegraft_proto::{
 
 use crate::{features::ClusterFeature, rollouts, rules, state::State, templates};
 
-/// A name up to its first `/`, with that; the whole name if it has none.
+/// A name up to and including its first `/`; the whole name if it has none.
 #[must_use]
 pub fn first_prefix(name: &str) -> &str {
     name.split_inclusive('/').next().unwrap_or_default()
 }
 
-/// The machines for which a command takes room; `None` if it takes none. A rollback must always be possible.
+/// The machines whose quota a command counts against; `None` if it counts against none. A rollback does not, because it
+/// must always be possible.
 #[must_use]
 pub fn takes_room(body: &Body) -> Option<&str> {
     match body {
@@ -30,51 +33,67 @@ pub fn takes_room(body: &Body) -> Option<&str> {
     }
 }
 
-/// What a room has, its size, and how much of it each record takes, with its machines.
-type Room<'s> = (&'static str, usize, Vec<(&'s str, usize)>);
+/// One of the directory's limited resources, and how it is used.
+struct Resource<'s> {
+    /// What it holds, for messages.
+    name: &'static str,
+    /// Its limit, as a number of records or in bytes.
+    capacity: usize,
+    /// The machines of each record, and how much of the capacity the record uses.
+    records: Vec<(&'s str, usize)>,
+}
 
-/// The rooms that a command may take from.
-fn rooms<'s>(state: &'s State, body: &Body) -> Vec<Room<'s>> {
+impl Resource<'_> {
+    /// How much the records with this prefix use. An empty prefix gives the total.
+    fn used_by(&self, prefix: &str) -> usize {
+        self.records.iter().filter(|(machines, _)| machines.starts_with(prefix)).map(|(_, size)| size).sum()
+    }
+}
+
+/// The resources that a command may use more of.
+fn resources<'s>(state: &'s State, body: &Body) -> Vec<Resource<'s>> {
     match body {
         Body::ChangeRules(change) => {
             let of_settings = change.kind() == RuleKind::Setting;
             let all = state.rules.records.values().filter(|rule| (rule.kind() == RuleKind::Setting) == of_settings);
             let sizes: Vec<_> = all.map(|rule| (&*rule.machines, rule.encoded_len())).collect();
-            let what = if of_settings { "settings" } else { "destinations and secrets" };
+            let name = if of_settings { "settings" } else { "destinations and secrets" };
             let counts = sizes.iter().map(|(machines, _)| (*machines, 1)).collect();
-            vec![(what, rules::RULES_MAX, counts), (what, rules::BYTES_MAX, sizes)]
+            vec![
+                Resource { name, capacity: rules::RULES_MAX, records: counts },
+                Resource { name, capacity: rules::BYTES_MAX, records: sizes },
+            ]
         }
         Body::ChangeTemplate(_) => {
-            vec![(
-                "templates",
-                templates::TEMPLATES_MAX,
-                state.templates.keys().map(|machines| (&**machines, 1)).collect(),
-            )]
+            let records = state.templates.keys().map(|machines| (&**machines, 1)).collect();
+            vec![Resource { name: "templates", capacity: templates::TEMPLATES_MAX, records }]
         }
         _ => {
             let open = state.rollouts.values().filter(|rollout| rollout.is_open());
-            vec![("open rollouts", rollouts::OPEN_MAX, open.map(|rollout| (&*rollout.machines, 1)).collect())]
+            let records = open.map(|rollout| (&*rollout.machines, 1)).collect();
+            vec![Resource { name: "open rollouts", capacity: rollouts::OPEN_MAX, records }]
         }
     }
 }
 
-/// Checks a command that has changed the state. `tenant` is the prefix of its caller, or empty.
+/// Refuses a command that has changed the state from `before` to `after`, if its prefix has thereby exceeded its quota.
+/// `tenant` is the prefix that the caller administers, or empty for an administrator of the whole cluster.
 pub(crate) fn check(before: &State, after: &State, body: &Body, tenant: &str) -> Result<(), Rejection> {
-    let Some(machines) = takes_room(body).filter(|_| before.supports(ClusterFeature::PrefixQuotas)) else {
+    if !before.supports(ClusterFeature::PrefixQuotas) {
         return Ok(());
-    };
-    let (prefix, parts) = if tenant.is_empty() { (Selector(first_prefix(machines)).stem(), 16) } else { (tenant, 2) };
-    let sum = |records: &[(&str, usize)], prefix: &str| -> usize {
-        records.iter().filter(|(machines, _)| machines.starts_with(prefix)).map(|(_, size)| size).sum()
-    };
-    for ((_, _, before), (what, room, after)) in rooms(before, body).into_iter().zip(rooms(after, body)) {
-        let had = sum(&before, prefix);
-        if !prefix.is_empty()
-            && sum(&after, prefix) > had
-            && room.saturating_sub(sum(&after, "")) < had.min(room / parts)
-        {
+    }
+    let Some(machines) = takes_room(body) else { return Ok(()) };
+    let (prefix, reserve_divisor) =
+        if tenant.is_empty() { (Selector(first_prefix(machines)).stem(), 16) } else { (tenant, 2) };
+    for (old, new) in resources(before, body).into_iter().zip(resources(after, body)) {
+        let used_before = old.used_by(prefix);
+        let has_grown = new.used_by(prefix) > used_before;
+        let free = new.capacity.saturating_sub(new.used_by(""));
+        let reserve = used_before.min(new.capacity / reserve_divisor);
+        if !prefix.is_empty() && has_grown && free < reserve {
             let message = format!(
-                "{prefix}* has its share of the cluster's {what}, and the rest is kept for others: remove some first"
+                "{prefix}* has its share of the cluster's {}, and the rest is kept for others: remove some first",
+                new.name
             );
             return Err(Rejection::module(Code::ResourceExhausted, message));
         }

@@ -67,12 +67,13 @@ pub struct State {
     pub is_healing_paused: bool,
     /// The active hosts that have been gone for so long that they get no replicas.
     pub lost_hosts: BTreeSet<NodeId>,
-    /// Those that have returned, or have taken another one's place, and are still to get their share of the replicas.
+    /// The hosts that have returned, or have taken another host's place, and are still to get their share of the
+    /// replicas.
     pub owed_hosts: BTreeSet<NodeId>,
     /// Whether it may have any number of machines, as in the benchmark of placement. It is never stored.
     #[doc(hidden)]
     pub is_unlimited: bool,
-    /// The records that were removed or replaced, by their keys.
+    /// The tombstones of the records that were removed or replaced, by their keys.
     pub(crate) endings: OrdMap<String, Arc<internal::Ending>>,
     /// The logins that have ended.
     pub(crate) logins: Logins,
@@ -91,8 +92,8 @@ pub struct StoredModule {
     pub stored: u64,
     /// Index of the entry with the first bytes.
     pub first: Index,
-    /// Index of the entry that retired the module because no machine needed it; 0 if it is in use. A retired module may be
-    /// removed at any time, unless it is stored again.
+    /// Index of the entry that retired the module because no machine needed it; 0 if it is in use. A retired module may
+    /// be removed at any time, unless it is stored again.
     pub retired: Index,
 }
 
@@ -110,7 +111,9 @@ pub fn has_replica(machine: &MachineRecord, host: NodeId) -> bool {
     machine.voters.contains(&host) || machine.learners.contains(&host)
 }
 
-/// Whether a host may have a vote in a machine, now or soon. It keeps one until a move has ended, which the directory is not told.
+/// Whether a host may have a vote in a machine, now or soon. A former voter keeps its vote until its move has ended,
+/// and the directory is not told when that is. So every host that was ever a voter counts, and all hosts count if that
+/// is unknown.
 #[must_use]
 pub fn may_vote(machine: &MachineRecord, host: NodeId) -> bool {
     machine.voters_ever.is_empty() || machine.voters_ever.contains(&host) || is_everywhere(machine)
@@ -193,7 +196,8 @@ impl State {
             .collect()
     }
 
-    /// Raises the feature level, unless it is that high.
+    /// Raises the feature level to `level`, unless it is already that high. Features that derive their first records
+    /// from the existing state do so here, once.
     pub(crate) fn raise_level(&mut self, level: u32) {
         if !self.supports(ClusterFeature::Tombstones) && ClusterFeature::Tombstones.is_enabled_at(level) {
             self.recall_endings();
@@ -212,10 +216,12 @@ impl State {
         self.hosts.insert(host.id, Arc::new(host));
     }
 
+    /// Adds or replaces a machine's record, and updates the indexes of names and votes.
     pub(crate) fn put_machine(&mut self, mut machine: MachineRecord) {
         self.remove_record(machine.group);
         for voter in &machine.voters {
             *self.loads.entry(*voter).or_default() += 1;
+            // An empty list means that the history is unknown, so it must stay empty.
             if !machine.voters_ever.is_empty() && !machine.voters_ever.contains(voter) {
                 machine.voters_ever.push(*voter);
             }
@@ -272,7 +278,8 @@ impl From<DirectoryState> for State {
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
         state.is_healing_paused = is_healing_paused;
-        (state.lost_hosts, state.owed_hosts) = (BTreeSet::from_iter(lost_hosts), BTreeSet::from_iter(owed_hosts));
+        state.lost_hosts = BTreeSet::from_iter(lost_hosts);
+        state.owed_hosts = BTreeSet::from_iter(owed_hosts);
         state.endings = endings.into_iter().map(|ending| (ending.record.clone(), Arc::new(ending))).collect();
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));

@@ -1,5 +1,9 @@
-//! Templates: the module and the limits of the machines with a prefix, and whether a first write creates one. Owns which
-//! template gives a machine what: for the module, for each limit and for the quota, the longest prefix that has it wins.
+//! Templates: the module and the limits of the machines with a prefix, and whether a first write creates such a
+//! machine. If several templates cover a machine, the longest prefix wins separately for the module, for each limit and
+//! for the quota.
+//!
+//! A template remembers the index of the entry that set each limit. A machine takes only the limits that were set at
+//! its `limits_after` or later.
 
 use std::sync::Arc;
 
@@ -39,7 +43,10 @@ impl State {
         self.templates_of(name).find_map(|template| template.module.as_ref())
     }
 
-    /// The limits that templates give a machine, and for each the index of the entry that set it. `None` if there are none.
+    /// The limits that templates give a machine, as `(values, set_at)`. `None` if there are none.
+    ///
+    /// `set_at` has the same fields as `values`, but each holds the index of the entry that set that limit. Both are 0
+    /// for a limit that no template sets.
     #[must_use]
     pub fn template_limits(&self, name: &str) -> Option<(Limits, Limits)> {
         let first = |one, other| if one == 0 { other } else { one };
@@ -50,7 +57,8 @@ impl State {
     /// The template by which a write creates a machine with this name, whether or not its quota is used up.
     #[must_use]
     pub fn creating_template(&self, name: &str) -> Option<&TemplateRecord> {
-        self.templates_of(name).find(|template| template.quota > 0).filter(|_| self.template_module(name).is_some())
+        self.template_module(name)?;
+        self.templates_of(name).find(|template| template.quota > 0)
     }
 
     /// Like [`Self::creating_template`], if there is room for another machine.
@@ -89,7 +97,8 @@ impl State {
 
     pub(crate) fn put_template(&mut self, mut template: TemplateRecord) {
         if let Some(module) = &mut template.module {
-            // A decoded digest shares its memory with the whole batch of entries.
+            // Copy the digest: decoded bytes share their memory with the whole batch of entries, and would keep it
+            // alive.
             module.digest = Bytes::copy_from_slice(&module.digest);
         }
         self.templates.insert(template.machines.clone(), Arc::new(template));
@@ -104,6 +113,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
     let set = limits.unwrap_or_default();
     let unset = unset_limits.unwrap_or_default();
     let before = if unset == Limits::default() { Vec::new() } else { limits_set_at(state, &machines) };
+    // A limit of 0 means "not set". First the unset limits are cleared, and then the set ones are overwritten.
     let changed = |old: Option<Limits>, new: Limits| {
         let kept = old.unwrap_or_default().zip(unset, |old, unset| if unset == 0 { old } else { 0 });
         Some(kept.zip(new, |kept, new| if new == 0 { kept } else { new })).filter(|all| *all != Limits::default())
@@ -167,8 +177,11 @@ fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limi
     all.filter_map(|machine| Some((machine.clone(), state.template_limits(&machine.name)?.1))).collect()
 }
 
-/// Keeps machines from taking the limits of shorter prefixes that this entry has uncovered. `limits_after` rises no further than
-/// that needs, because a machine may have yet to take other limits.
+/// Keeps machines from taking limits that this entry has *uncovered*. For example, when the template of `a/*` loses its
+/// limit of rows, the older limit of `*` applies to `a/1` again, but the machine should keep the value that it has.
+///
+/// `before` has the indexes at which each machine's limits were set before this entry. `limits_after` rises only just
+/// past the uncovered limits, because a machine may have yet to take newer ones.
 fn pass_over_uncovered(state: &mut State, before: Vec<(Arc<MachineRecord>, Limits)>) {
     let index = state.index;
     for (machine, before) in before {

@@ -1,5 +1,5 @@
-//! Which machine had which name, from when to when. The directory knows only the present, so each scheduled file of records
-//! continues the list of the one before it.
+//! Which machine had which name, from when to when. The directory knows only the present, so each scheduled file of
+//! records continues the list of the one before it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,7 +10,7 @@ use crate::state::State;
 /// Maximum number of ended tenures that are kept. Each file has all of them.
 const ENDED_MAX: usize = 20_000;
 
-/// When the names have first been lost and last been given, by the audit log.
+/// When each name was first lost and last given, in microseconds, according to a part of the audit log.
 #[derive(Default)]
 struct Changes<'s> {
     lost: HashMap<&'s str, u64>,
@@ -40,8 +40,8 @@ impl<'s> Changes<'s> {
     }
 }
 
-/// The tenures up to `state`, and the time from which on they are complete. `now_us` stands in for times that the audit log
-/// lacks.
+/// Continues the tenures of the previous file of records, `before`, up to `state`. Returns them, and the time from
+/// which on the list is complete. `now_us` stands in for times that the audit log lacks.
 #[must_use]
 pub fn continued(before: Option<&ClusterRecords>, state: &State, now_us: u64) -> (Vec<Tenure>, u64) {
     let changes = Changes::after(state, before.map_or(0, |before| before.last_audit));
@@ -76,7 +76,7 @@ pub fn continued(before: Option<&ClusterRecords>, state: &State, now_us: u64) ->
     (ended, known_since_us.max(forgotten))
 }
 
-/// The tenures that include a time; without a time, those that last.
+/// The tenures that include a time. Without a time, the tenures that have not ended.
 pub fn at(records: &ClusterRecords, time_us: Option<u64>) -> impl Iterator<Item = &Tenure> {
     records.tenures.iter().filter(move |Tenure { from_us, until_us, .. }| match time_us {
         Some(time_us) => *from_us <= time_us && (*until_us == 0 || time_us < *until_us),

@@ -1,4 +1,5 @@
-//! Decides for each kind of record which version a restore gives: that of its moment, or the newest.
+//! Decides for each kind of record which version a restore to an earlier moment gives: that of the moment, or the
+//! newest.
 
 use telegraft_proto::internal::RuleKind;
 
@@ -16,7 +17,7 @@ pub(crate) enum Kind {
 /// The version of a record that a restore gives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Vintage {
-    /// The newest. It gives access, so an older one is as dangerous as one that was removed.
+    /// The newest. The record gives access, so reviving an older version is as dangerous as reviving a removed record.
     Newest,
     /// The newest, if the record existed at the restore's moment.
     NewestIfExisted,
@@ -38,7 +39,7 @@ impl Kind {
         }
     }
 
-    /// The kind of the record with this key among the endings.
+    /// The kind of the record that a tombstone with this key stands for.
     pub(crate) fn of_key(key: &str) -> Self {
         match key.split(' ').next().unwrap_or_default() {
             "destination" => Self::Rule(RuleKind::Destination),
@@ -56,7 +57,7 @@ impl Kind {
         self.vintage() != Vintage::Newest
     }
 
-    /// The records with which a restore begins.
+    /// Chooses which of two sets of records of this kind a restore begins with.
     pub(crate) fn choose<T>(self, newest: T, of_moment: T) -> T {
         if self.is_dated() { of_moment } else { newest }
     }

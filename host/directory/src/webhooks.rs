@@ -25,8 +25,10 @@ const WEBHOOKS_MAX: usize = 256;
 const OF_PREFIXES_MAX: usize = 8;
 /// Maximum length of a webhook's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
-/// Minimum and maximum length of a secret, in bytes. A shorter one could be guessed from a signature.
-const SECRET_BYTES: (usize, usize) = (16, 256);
+/// Minimum length of a secret, in bytes. A shorter one could be guessed from a signature.
+const SECRET_BYTES_MIN: usize = 16;
+/// Maximum length of a secret, in bytes.
+const SECRET_BYTES_MAX: usize = 256;
 /// Maximum length of a failure's text, in bytes. A longer one is cut.
 const FAILURE_BYTES_MAX: usize = 512;
 
@@ -46,7 +48,7 @@ pub fn request_bytes(webhook: &WebhookRecord) -> u32 {
     if webhook.request_bytes == 0 { REQUEST_BYTES_DEFAULT } else { webhook.request_bytes }
 }
 
-/// The secret of a webhook before the last rotation, as long as it signs too.
+/// The secret that a webhook had before its last rotation. `None` once requests are no longer signed with it too.
 #[must_use]
 pub fn old_secret(webhook: &WebhookRecord, now_us: u64) -> Option<&[u8]> {
     (!webhook.old_secret.is_empty() && now_us < webhook.old_secret_until_us).then_some(&webhook.old_secret[..])
@@ -72,9 +74,14 @@ fn covers(webhook: &WebhookRecord, name: &str) -> bool {
 }
 
 impl State {
+    /// The machine of a webhook that is for a single machine. `None` if the webhook is for a prefix.
+    fn single_machine_of(&self, webhook: &WebhookRecord) -> Option<&Arc<MachineRecord>> {
+        if webhook.machines.is_empty() { self.machines.get(&webhook.group) } else { None }
+    }
+
     /// The machines whose events a webhook sends.
     pub fn webhook_machines<'s>(&'s self, webhook: &'s WebhookRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
-        let own = self.machines.get(&webhook.group).filter(|_| webhook.machines.is_empty());
+        let own = self.single_machine_of(webhook);
         own.into_iter()
             .chain(Selector(&webhook.machines).prefix().into_iter().flat_map(|prefix| self.named(prefix, None)))
     }
@@ -90,8 +97,7 @@ impl State {
     /// The name of a webhook's machine, or its `PREFIX*`. Empty if the machine was dropped.
     #[must_use]
     pub fn webhook_source<'s>(&'s self, webhook: &'s WebhookRecord) -> &'s str {
-        let own = self.machines.get(&webhook.group).filter(|_| webhook.machines.is_empty());
-        own.map_or(&webhook.machines, |machine| &machine.name)
+        self.single_machine_of(webhook).map_or(&webhook.machines, |machine| &machine.name)
     }
 
     /// The webhooks of a machine, with those of its prefixes.
@@ -117,7 +123,7 @@ impl State {
     }
 
     pub(crate) fn put_webhook(&mut self, webhook: WebhookRecord) {
-        // A decoded secret shares its memory with the whole batch of entries.
+        // Copy the secrets: decoded bytes share their memory with the whole batch of entries, and would keep it alive.
         let [secret, old_secret] = [&webhook.secret, &webhook.old_secret].map(|secret| Bytes::copy_from_slice(secret));
         let webhook = WebhookRecord { secret, old_secret, ..webhook };
         self.webhooks.insert(id_of(&webhook), Arc::new(webhook));
@@ -146,7 +152,8 @@ pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
     check_options(&webhook.secret, webhook.request_bytes)?;
     if !webhook.machines.is_empty() {
         check_prefix(state, &webhook)?;
-        (webhook.group, webhook.last_group) = (DIRECTORY_GROUP, state.last_group);
+        webhook.group = DIRECTORY_GROUP;
+        webhook.last_group = state.last_group;
     } else if webhook.group == DIRECTORY_GROUP || !state.machines.contains_key(&webhook.group) {
         return refuse(Code::NotFound, "the machine has been dropped");
     }
@@ -162,6 +169,7 @@ pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
     Ok(Bytes::new())
 }
 
+/// Checks the prefix of a new webhook, and that no machine would get too many webhooks from prefixes.
 fn check_prefix(state: &State, new: &WebhookRecord) -> Result<(), Rejection> {
     check_machines(&new.machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
     if !Selector(&new.machines).is_prefix() {
@@ -199,24 +207,25 @@ pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
     Ok(Bytes::new())
 }
 
-/// Records a webhook under a new id, so that its delivery begins at its position, and no earlier report applies to it.
+/// Stores a webhook under a new id, so that its delivery restarts at its position, and no earlier report applies to it.
+/// With `skip_missed`, a delivery that has stopped may skip the events that it has missed.
 fn begin(state: &mut State, webhook: WebhookRecord, skip_missed: bool) {
     let id = state.index;
-    let anew = |&WebhookProgress { index, number, group, stopped, skips_gap, .. }: &WebhookProgress| {
+    let restarted = |&WebhookProgress { index, number, group, stopped, skips_gap, .. }: &WebhookProgress| {
         let skips_gap = skips_gap || (skip_missed && stopped);
         WebhookProgress { id, index, number, group, skips_gap, ..WebhookProgress::default() }
     };
     if !webhook.machines.is_empty() && !state.webhooks.contains_key(&id_of(&webhook)) {
-        state.move_progress(id_of(&webhook), |known| Some(anew(known)));
+        state.move_progress(id_of(&webhook), |known| Some(restarted(known)));
     }
-    let progress = anew(&webhook.progress.clone().unwrap_or_default());
+    let progress = restarted(&webhook.progress.clone().unwrap_or_default());
     state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
 }
 
 fn check_options(secret: &[u8], request_bytes: u32) -> Result<(), Rejection> {
-    let (secret_min, secret_max) = SECRET_BYTES;
-    if !secret.is_empty() && !(secret_min..=secret_max).contains(&secret.len()) {
-        return refuse(Code::InvalidArgument, format!("a webhook's secret has {secret_min} to {secret_max} bytes"));
+    if !secret.is_empty() && !(SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&secret.len()) {
+        let message = format!("a webhook's secret has {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes");
+        return refuse(Code::InvalidArgument, message);
     }
     if request_bytes > REQUEST_BYTES_MAX {
         let message = format!("the size of a webhook's requests is at most {} MiB", REQUEST_BYTES_MAX >> 20);
@@ -241,8 +250,9 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
     Ok(Bytes::new())
 }
 
-/// Records reports, which may be late. Whichever host has delivered events, the endpoint has them; but only the newest leader
-/// knows whether it fails now.
+/// Records reports of delivery, which may arrive late. A position only moves forward, whichever host reports it,
+/// because the endpoint has those events. The rest of a report counts only if its term is not older, because only the
+/// newest leader knows whether the delivery fails now.
 pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
     for report in reports {
         let Some(known) = progress_mut(state, &report) else { continue };
@@ -250,7 +260,8 @@ pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
         if report.term >= known.term {
             *known = WebhookProgress { failure: cut(&report.failure, FAILURE_BYTES_MAX).to_owned(), ..report };
         }
-        (known.index, known.number) = (index, number);
+        known.index = index;
+        known.number = number;
     }
 }
 
@@ -260,8 +271,14 @@ fn progress_mut<'s>(state: &'s mut State, report: &WebhookProgress) -> Option<&'
     if webhook.machines.is_empty() {
         return Some(Arc::make_mut(state.webhooks.get_mut(&report.id)?).progress.get_or_insert_default());
     }
-    let machine = state.machines.get_mut(&report.group).filter(|_| report.group != DIRECTORY_GROUP)?;
-    let all = &mut covers(&webhook, &machine.name).then(|| Arc::make_mut(machine))?.webhooks;
+    if report.group == DIRECTORY_GROUP {
+        return None;
+    }
+    let machine = state.machines.get_mut(&report.group)?;
+    if !covers(&webhook, &machine.name) {
+        return None;
+    }
+    let all = &mut Arc::make_mut(machine).webhooks;
     if all.iter().all(|known| known.id != report.id) {
         all.push(WebhookProgress { id: report.id, group: report.group, ..WebhookProgress::default() });
     }

@@ -7,7 +7,8 @@ use telegraft_proto::{
     },
     v1::{
         DeployedModule, Deployment, Manifest, OwedMachine, Project, RestoredRecords, Revision, RevisionProgress,
-        WantedMachines, restored_record::Result as Became, revision::Kind, revision_progress::State as Standing,
+        WantedMachines, restored_record::Result as RestoreResult, revision::Kind,
+        revision_progress::State as RevisionState,
     },
 };
 
@@ -73,8 +74,8 @@ fn set(version: u8) -> Body {
     change(vec![rule_of(&Project { name: "desk".into(), current, previous, ..Project::default() })], Vec::new())
 }
 
-fn report(number: u64, standing: Standing) -> Body {
-    let progress = RevisionProgress { state: standing.into(), steps: 3, ..RevisionProgress::default() };
+fn report(number: u64, revision_state: RevisionState) -> Body {
+    let progress = RevisionProgress { state: revision_state.into(), steps: 3, ..RevisionProgress::default() };
     Body::ReportRevision(ReportRevision { project: "desk".into(), number, progress: progress.encode_to_vec().into() })
 }
 
@@ -82,7 +83,7 @@ fn deploy(state: &mut State, version: u8) {
     let number = state.last_revision("desk") + 1;
     run(state, 0, submit("desk", number - 1, version)).unwrap();
     run(state, number, set(version)).unwrap();
-    run(state, 0, report(number, Standing::Done)).unwrap();
+    run(state, 0, report(number, RevisionState::Done)).unwrap();
 }
 
 /// The number of the served revision, and of each kept one with the target of its rollback.
@@ -95,7 +96,7 @@ fn saved(state: &State) -> ClusterRecords {
     records::of_state(state, |_| String::new())
 }
 
-fn restore(state: &mut State, saved: &ClusterRecords, replace: bool) -> Became {
+fn restore(state: &mut State, saved: &ClusterRecords, replace: bool) -> RestoreResult {
     let ClusterRecords { rules, revisions, .. } = saved.clone();
     let command = Body::RestoreRecords(RestoreRecords { rules, revisions, replace, ..RestoreRecords::default() });
     RestoredRecords::decode(run(state, 0, command).unwrap()).unwrap().records[0].result()
@@ -112,9 +113,9 @@ fn one_revision_runs_at_a_time_and_its_late_steps_are_refused() {
         assert_eq!(run(state, 0, other), Err(Code::Aborted));
     }
     assert_eq!(State::from(DirectoryState::from(&*state)), *state);
-    run(state, 0, report(1, Standing::Running)).unwrap();
-    run(state, 0, report(1, Standing::Failed)).unwrap();
-    for (number, late) in [(1, set(1)), (0, report(1, Standing::Done)), (0, submit("desk", 0, 2))] {
+    run(state, 0, report(1, RevisionState::Running)).unwrap();
+    run(state, 0, report(1, RevisionState::Failed)).unwrap();
+    for (number, late) in [(1, set(1)), (0, report(1, RevisionState::Done)), (0, submit("desk", 0, 2))] {
         assert_eq!(run(state, number, late), Err(Code::Aborted));
     }
     let actions: Vec<_> = state.audit.after(0).map(|record| &*record.action).collect();
@@ -128,13 +129,13 @@ fn report_of(number: u64, progress: &RevisionProgress) -> Body {
 fn cancel(number: u64) -> Body {
     report_of(
         number,
-        &RevisionProgress { state: Standing::Failed.into(), canceled: true, ..RevisionProgress::default() },
+        &RevisionProgress { state: RevisionState::Failed.into(), canceled: true, ..RevisionProgress::default() },
     )
 }
 
 fn owing(number: u64, names: &[&str]) -> Body {
     let owed = names.iter().map(|name| OwedMachine { machine: (*name).to_owned(), why: String::new() }).collect();
-    report_of(number, &RevisionProgress { state: Standing::Done.into(), owed, ..RevisionProgress::default() })
+    report_of(number, &RevisionProgress { state: RevisionState::Done.into(), owed, ..RevisionProgress::default() })
 }
 
 fn progress(state: &State, number: u64) -> RevisionProgress {
@@ -160,7 +161,7 @@ fn debts_only_shrink_and_the_steps_of_a_revision_count_until_they_are_paid() {
     let state = &mut with_debts();
     assert_eq!((progress(state, 1).owed.len(), state.is_owing("desk", 1)), (2, true));
     assert_eq!(State::from(DirectoryState::from(&*state)), *state);
-    assert_eq!(run(state, 1, report(1, Standing::Failed)), Err(Code::Aborted));
+    assert_eq!(run(state, 1, report(1, RevisionState::Failed)), Err(Code::Aborted));
     run(state, 1, owing(1, &["b"])).unwrap();
     run(state, 1, set(1)).unwrap();
     // This report has crossed the one before.
@@ -176,7 +177,7 @@ fn a_newer_revision_or_a_cancellation_ends_the_steps_for_deferred_machines() {
         run(state, 0, order).unwrap();
         assert_eq!(state.audit.after(0).last().unwrap().action, action);
         assert_eq!(run(state, 1, set(1)), Err(Code::Aborted));
-        assert_eq!((progress(state, 1).state(), progress(state, 1).owed.len()), (Standing::Done, 2));
+        assert_eq!((progress(state, 1).state(), progress(state, 1).owed.len()), (RevisionState::Done, 2));
     }
 }
 
@@ -184,7 +185,7 @@ fn a_newer_revision_or_a_cancellation_ends_the_steps_for_deferred_machines() {
 fn a_cancellation_keeps_the_progress_ends_an_unreported_rollout_and_refuses_late_steps() {
     let state = &mut cluster(FEATURE_LEVEL);
     run(state, 0, submit("desk", 0, 1)).unwrap();
-    run(state, 1, report(1, Standing::Running)).unwrap();
+    run(state, 1, report(1, RevisionState::Running)).unwrap();
     for (number, version) in [(4, 1), (5, 2)] {
         let module = Some(ClusterModule { digest: vec![version; 32].into(), ..ClusterModule::default() });
         let running = rollout_record::State::Running.into();
@@ -194,9 +195,9 @@ fn a_cancellation_keeps_the_progress_ends_an_unreported_rollout_and_refuses_late
     }
     run(state, 0, cancel(1)).unwrap();
     let end = progress(state, 1);
-    assert_eq!((end.state(), end.canceled, end.steps, end.rollout), (Standing::Failed, true, 3, 4));
+    assert_eq!((end.state(), end.canceled, end.steps, end.rollout), (RevisionState::Failed, true, 3, 4));
     assert_eq!([4, 5].map(|number| state.rollouts[&number].is_open()), [false, true]);
-    for late in [set(1), report(1, Standing::Done)] {
+    for late in [set(1), report(1, RevisionState::Done)] {
         assert_eq!(run(state, 1, late), Err(Code::Aborted));
     }
     run(state, 0, submit_as(Kind::Rollback, "desk", 1, 2)).unwrap();
@@ -208,7 +209,7 @@ fn failures_do_not_push_out_the_served_revision_or_its_rollback() {
     (1..=3).for_each(|version| deploy(state, version));
     for version in 4..=20 {
         run(state, 0, submit("desk", u64::from(version) - 1, version)).unwrap();
-        run(state, 0, report(version.into(), Standing::Failed)).unwrap();
+        run(state, 0, report(version.into(), RevisionState::Failed)).unwrap();
     }
     let kept: Vec<u8> = (0..30).filter(|version| state.keeps_module(&Digest([*version; 32]))).collect();
     assert_eq!(kept, [2, 3].into_iter().chain(11..=20).collect::<Vec<u8>>());
@@ -226,7 +227,7 @@ fn a_record_that_a_command_line_has_set_becomes_revisions() {
     let new = &mut cluster(FEATURE_LEVEL);
     state.raise_level(FEATURE_LEVEL);
     assert_eq!(history(state), (2, vec![(2, 1), (1, 0)]));
-    assert_eq!((restore(new, &of_release, false), history(new)), (Became::Added, history(state)));
+    assert_eq!((restore(new, &of_release, false), history(new)), (RestoreResult::Added, history(state)));
     deploy(state, 3);
     run(state, 0, set(4)).unwrap();
     run(state, 0, set(4)).unwrap();
@@ -244,19 +245,19 @@ fn a_restore_is_a_new_revision_that_reopens_nothing_and_is_not_driven() {
     run(state, 2, set(2)).unwrap();
     let running = saved(state);
     let new = &mut cluster(FEATURE_LEVEL);
-    assert_eq!((restore(new, &running, false), history(new)), (Became::Added, history(state)));
+    assert_eq!((restore(new, &running, false), history(new)), (RestoreResult::Added, history(state)));
     assert_eq!(new.running_revisions().count(), 0);
-    assert_eq!(restore(state, &first, true), Became::Refused);
-    run(state, 0, report(2, Standing::Done)).unwrap();
+    assert_eq!(restore(state, &first, true), RestoreResult::Refused);
+    run(state, 0, report(2, RevisionState::Done)).unwrap();
     assert_eq!(records::dated(&saved(state)), records::dated(&running));
 
     let results = [false, true, true].map(|replace| restore(state, &first, replace));
-    assert_eq!(results, [Became::Kept, Became::Replaced, Became::Same]);
+    assert_eq!(results, [RestoreResult::Kept, RestoreResult::Replaced, RestoreResult::Same]);
     assert_eq!(history(state), (3, vec![(3, 0), (2, 1), (1, 0)]));
     let narrowed = Deployment { domains: vec!["desk.test".into()], ..deployment(1) };
     assert_eq!(state.project("desk").unwrap().current, Some(narrowed));
     run(state, 0, change(Vec::new(), vec!["desk".into()])).unwrap();
-    assert_eq!(restore(state, &first, true), Became::Kept);
+    assert_eq!(restore(state, &first, true), RestoreResult::Kept);
     assert!(records::as_of(saved(state), first, |_| {}).rules.is_empty());
 }
 
@@ -266,10 +267,10 @@ fn a_restored_rollback_is_what_the_next_plan_begins_with() {
     deploy(state, 2);
     run(state, 0, submit_as(Kind::Rollback, "desk", 1, 3)).unwrap();
     run(state, 2, set(3)).unwrap();
-    run(state, 0, report(2, Standing::Done)).unwrap();
+    run(state, 0, report(2, RevisionState::Done)).unwrap();
     let rolled_back = saved(state);
     deploy(state, 4);
-    assert_eq!(restore(state, &rolled_back, true), Became::Replaced);
+    assert_eq!(restore(state, &rolled_back, true), RestoreResult::Replaced);
     let newest = state.revision("desk", 4).unwrap();
     assert_eq!((newest.kind(), newest.origin), (Kind::Restored, 2));
 }

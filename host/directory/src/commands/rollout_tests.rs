@@ -7,7 +7,7 @@ use telegraft_proto::internal::{
     FoundCluster, HostRecord, RemoveModule, RenameMachine, ReportRollout, RolloutOutcomes, RolloutRecord, StoreModule,
     WayBack,
     directory_command::Body,
-    rollout_record::{Stage, State as Standing},
+    rollout_record::{Stage, State as RolloutState},
 };
 
 use super::apply;
@@ -47,18 +47,18 @@ fn cluster() -> State {
 }
 
 fn begin(state: &mut State, machines: &str, name: &'static str) -> Result<RolloutRecord, String> {
-    let asked = RolloutRecord { machines: machines.into(), module: Some(module(name)), ..RolloutRecord::default() };
-    let reply = run(state, Body::StartRollout(asked)).map_err(|refused| refused.message())?;
+    let request = RolloutRecord { machines: machines.into(), module: Some(module(name)), ..RolloutRecord::default() };
+    let reply = run(state, Body::StartRollout(request)).map_err(|refused| refused.message())?;
     Ok(RolloutRecord::decode(reply).unwrap())
 }
 
-fn set(state: &mut State, number: u64, to: Standing, back: Option<WayBack>) -> RolloutRecord {
+fn set(state: &mut State, number: u64, to: RolloutState, back: Option<WayBack>) -> RolloutRecord {
     let change = ChangeRollout { number, state: to.into(), back, ..ChangeRollout::default() };
     RolloutRecord::decode(run(state, Body::ChangeRollout(change)).unwrap()).unwrap()
 }
 
 /// Reports outcomes in the turn of `rollout`, and returns its state afterwards.
-fn tell(state: &mut State, rollout: &RolloutRecord, stage: Stage, all: &[(&str, Reached<'_>)]) -> Standing {
+fn tell(state: &mut State, rollout: &RolloutRecord, stage: Stage, all: &[(&str, Reached<'_>)]) -> RolloutState {
     let mut outcomes = RolloutOutcomes::default();
     all.iter().for_each(|(name, reached)| reached.add_to(&mut outcomes, state.machine(name).unwrap().group));
     let number = rollout.number;
@@ -77,7 +77,8 @@ fn a_rollout_follows_its_machines_and_ends_only_when_none_is_left() {
     run(&mut state, Body::RenameMachine(rename)).unwrap();
     run(&mut state, Body::DropMachine(DropMachine { name: "a/3".into(), sealed: None, group: 0 })).unwrap();
     create(&mut state, "a/4");
-    for (name, expected) in [("a/1", Standing::Running), ("b", Standing::Running), ("a/4", Standing::Done)] {
+    for (name, expected) in [("a/1", RolloutState::Running), ("b", RolloutState::Running), ("a/4", RolloutState::Done)]
+    {
         assert_eq!(tell(&mut state, &rollout, Stage::Rest, &[(name, Reached::Changed)]), expected, "{name}");
     }
     create(&mut state, "a/5");
@@ -90,12 +91,12 @@ fn a_rollout_follows_its_machines_and_ends_only_when_none_is_left() {
 fn a_refusal_stops_a_rollout_and_a_report_of_an_earlier_turn_changes_nothing() {
     let mut state = cluster();
     let first = begin(&mut state, "a/*", "new").unwrap();
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/1", Reached::Unavailable("down"))]), Standing::Running);
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("no"))]), Standing::Stopped);
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/3", Reached::Changed)]), Standing::Stopped);
+    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/1", Reached::Unavailable("down"))]), RolloutState::Running);
+    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("no"))]), RolloutState::Stopped);
+    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/3", Reached::Changed)]), RolloutState::Stopped);
     let again = begin(&mut state, "a/*", "new").unwrap();
-    assert_eq!((again.number, again.state(), again.stage()), (first.number, Standing::Running, Stage::Compiling));
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("late"))]), Standing::Running);
+    assert_eq!((again.number, again.state(), again.stage()), (first.number, RolloutState::Running, Stage::Compiling));
+    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("late"))]), RolloutState::Running);
     let tally = state.tally(&state.rollouts[&first.number]);
     assert_eq!(tally, Tally { total: 3, changed: 1, pending: 2, ..Tally::default() });
 }
@@ -112,9 +113,9 @@ fn an_open_rollout_refuses_an_overlapping_one_unless_that_replaces_it_after_a_st
     tell(&mut state, &first, Stage::Trying, &[("a/1", Reached::Refused("no"))]);
     assert!(begin(&mut state, "a/1*", "old").unwrap_err().contains("is stopped"));
     assert_eq!(begin(&mut state, "a/*", "old").unwrap().number, 2);
-    assert_eq!(state.rollouts[&1].state(), Standing::Canceled);
+    assert_eq!(state.rollouts[&1].state(), RolloutState::Canceled);
     for number in 2..40 {
-        set(&mut state, number, Standing::Canceled, None);
+        set(&mut state, number, RolloutState::Canceled, None);
         assert_eq!(begin(&mut state, "a/*", "old").unwrap().number, number + 1);
     }
     assert!(state.rollouts.len() <= CLOSED_MAX + 1 && state.rollouts.contains_key(&38));
@@ -133,7 +134,7 @@ fn templates_get_the_module_after_the_first_machines_and_lose_it_in_a_rollback()
     assert_eq!(modules(&state), ["old", "old", "old"]);
     tell(&mut state, &rollout, Stage::Rest, &[("a/1", Reached::Changed)]);
     assert_eq!(modules(&state), ["old", "new", "new"]);
-    let back = set(&mut state, rollout.number, Standing::Running, Some(WayBack::default()));
+    let back = set(&mut state, rollout.number, RolloutState::Running, Some(WayBack::default()));
     assert_eq!(modules(&state), ["old", "old", "old"]);
     assert!(back.turn > rollout.turn && state.tally(&back).pending == 3);
 }
@@ -149,7 +150,7 @@ fn the_module_of_an_open_rollout_is_not_removed() {
     let retired = remove(&mut state, 0).unwrap();
     let rollout = begin(&mut state, "a/*", "new").unwrap();
     assert_eq!([remove(&mut state, retired), remove(&mut state, 0)], [Some(0), Some(0)]);
-    set(&mut state, rollout.number, Standing::Canceled, None);
+    set(&mut state, rollout.number, RolloutState::Canceled, None);
     let retired = remove(&mut state, 0).unwrap();
     assert_eq!(remove(&mut state, retired), None);
 }

@@ -1,4 +1,4 @@
-//! The plans that no operator has asked for. Owns which replicas are replaced, which move for other reasons, and how many at a time.
+//! The plans of automatic healing: which replicas are replaced, which move for other reasons, and how many at a time.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -26,8 +26,8 @@ struct Defect {
 }
 
 impl Planner<'_> {
-    /// The next moves of healing. First they replace the replicas that fail. Then they complete the numbers of voters, relieve the
-    /// hosts that fill up, separate zones, and give their share to the hosts that are owed one.
+    /// The next moves of healing. First they replace the replicas that fail. Then they complete the numbers of voters,
+    /// relieve the hosts that fill up, separate zones, and give their share to the hosts that are owed one.
     #[must_use]
     pub fn heal(mut self, history: &HostHistory) -> Plan {
         let state = self.state;
@@ -35,7 +35,8 @@ impl Planner<'_> {
         self.health.extend(history.flapping.iter().map(|id| (*id, HostHealth::Unfit)));
         let all_machines = state.machines.values().map(|machine| &**machine);
         let mut machines: Vec<&MachineRecord> = all_machines.filter(|machine| survey.has_majority(machine)).collect();
-        // A move to a host that is gone, full or failing takes nothing, and must not keep its own repair waiting.
+        // Only moves that make progress count against the limits. A move to a host that is gone, full or failing uses
+        // no resources, and must not delay its own repair.
         let moving: Vec<&MachineRecord> = machines.iter().copied().filter(|machine| survey.advances(machine)).collect();
         let repairing = moving.iter().filter(|machine| !self.has_only_sound_voters(machine, history)).count();
 
@@ -57,12 +58,14 @@ impl Planner<'_> {
         machines.retain(|machine| survey.has_arrived(machine) && machine.voters.iter().all(|id| survey.works(*id)));
         self.improve(machines, history, &owed, OTHER_MOVES_MAX.saturating_sub(moving.len()));
 
+        // A host has received its share once the cluster is at rest and no further move is useful.
         let all_are_there = state.active().all(|host| survey.works(host.id) || state.lost_hosts.contains(&host.id));
         let served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
         Plan { served, is_automatic: true, moves: self.moves.into_values().collect(), ..Plan::default() }
     }
 
-    /// Adds moves that are no repairs, until the plan has `moves_max`. The `machines` are at rest, and all their hosts work.
+    /// Adds optional moves, until the plan has `moves_max` moves. None of the `machines` is moving, and all their hosts
+    /// work.
     fn improve(&mut self, mut machines: Vec<&MachineRecord>, history: &HostHistory, owed: &[NodeId], moves_max: usize) {
         let may_move = |planner: &Self, machine: &MachineRecord| {
             planner.moves.len() < moves_max && !planner.moves.contains_key(&machine.group)
@@ -89,7 +92,7 @@ impl Planner<'_> {
             }
         }
         for machine in &machines {
-            // An only copy does not go to a host that has just failed.
+            // A machine's only replica does not move to an owed host, because that host may have just failed.
             let may_be_shared = machine.voters.len() > 1 && !is_everywhere(machine);
             if may_move(self, machine) && may_be_shared && !owed.is_empty() {
                 self.spread(machine, |id| owed.contains(&id));
@@ -102,8 +105,9 @@ impl Planner<'_> {
         self.survey.voters(machine).iter().all(is_sound)
     }
 
-    /// Replaces the replicas that have defects. One for which no host is free stays, in case it recovers. But if three of five are
-    /// left and the others are of no use, the three continue alone, and so survive another loss.
+    /// Plans to replace a machine's defective replicas. A replica for which no host is free stays, in case it recovers.
+    /// The exception: if three of five voters are left and the others are of no use, the three continue alone, because
+    /// a group of three survives another loss and a group of five with two dead voters does not.
     fn repair(&mut self, machine: &MachineRecord, history: &HostHistory) {
         let mut defects: Vec<Defect> =
             machine.voters.iter().filter_map(|id| self.defect(*id, machine, history)).collect();
@@ -138,25 +142,27 @@ impl Planner<'_> {
         }
     }
 
-    /// Why a host should not have its replica of a machine any more. A replica that does not vote yet is given up sooner.
+    /// Why a host should lose its replica of a machine; `None` if the replica should stay. A replica that does not vote
+    /// yet is given up sooner.
     fn defect(&self, host: NodeId, machine: &MachineRecord, history: &HostHistory) -> Option<Defect> {
         let survey = self.survey;
-        let votes = survey.voters(machine).contains(&host);
+        let is_voter = survey.voters(machine).contains(&host);
         let is_lost = self.state.lost_hosts.contains(&host);
         let is_flapping = history.flapping.contains(&host);
         if is_lost && !is_flapping && !survey.works(host) {
             return Some(Defect { host, reason: "is lost", is_useful: false });
         }
-        if !votes && survey.is_full(host) {
+        if !is_voter && survey.is_full(host) {
             return Some(Defect { host, reason: "is full", is_useful: false });
         }
-        if votes && !survey.has_sound_majority(machine, &history.flapping) {
+        // If most voters fail, the machine itself is the likely cause, and a move would not help.
+        if is_voter && !survey.has_sound_majority(machine, &history.flapping) {
             return None;
         }
         let reason = if is_lost && is_flapping {
             "keeps stopping or stalling"
         } else if let Some(failure) = survey.failure(host, machine) {
-            if votes && failure.stage() != Stage::Lasting {
+            if is_voter && failure.stage() != Stage::Lasting {
                 return None;
             }
             reason_for(failure.cause())?
@@ -166,7 +172,7 @@ impl Planner<'_> {
             return None;
         };
         // A host that is down for the moment may be back before its successor votes.
-        let is_useful = votes && (survey.takes_part(host, machine) || !survey.works(host));
+        let is_useful = is_voter && (survey.takes_part(host, machine) || !survey.works(host));
         Some(Defect { host, reason, is_useful })
     }
 
@@ -193,8 +199,8 @@ impl Planner<'_> {
     }
 }
 
-/// The reason for replacing a replica that fails. `None` if it must stay: what has halted it could halt or crash its successor too,
-/// and an operator may need its data to find out why.
+/// The reason for replacing a replica that fails. `None` if it must stay: what has halted it could halt or crash its
+/// successor too, and an operator may need its data to find out why.
 fn reason_for(cause: Cause) -> Option<&'static str> {
     match cause {
         Cause::Halted => None,

@@ -1,5 +1,6 @@
-//! The goal of placement: each machine has as many voters as the hosts allow, and as few of them as possible share a zone. Owns
-//! how the records differ from that. It reads only the records, so a comparison asks no host and wakes no machine.
+//! The goal of placement: each machine has as many voters as the hosts allow, and as few of them as possible share a
+//! zone. This file finds where the records differ from the goal. It reads only the records, so it asks no host and
+//! wakes no machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +24,8 @@ pub fn is_missed(state: &State, targets: &BTreeSet<NodeId>) -> bool {
     state.machines.values().any(|machine| differs(machine))
 }
 
-/// The machines that have a majority of their voters in one zone, although the active hosts that are `usable` could hold them so
-/// that no zone has one.
+/// The machines that have a majority of their voters in one zone, although the active hosts that are `usable` could
+/// hold them so that no zone has one.
 pub fn in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&MachineRecord> {
     let mut zone_sizes = BTreeMap::<&str, usize>::new();
     for host in state.active().filter(|host| usable(host.id)) {
@@ -35,14 +36,15 @@ pub fn in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&Machi
         return Vec::new();
     }
     let zone = |id: &NodeId| state.hosts.get(id).map(|host| &host.zone);
-    let is_needless = |machine: &&MachineRecord| {
+    let has_avoidable_majority = |machine: &&MachineRecord| {
         let voters = &machine.voters;
         let minority = voters.len() / 2;
         let has_majority = |id: &NodeId| voters.iter().filter(|other| zone(other) == zone(id)).count() > minority;
+        // How many voters the zones can hold if none of them gets a majority.
         let places: usize = zone_sizes.values().map(|hosts| minority.min(*hosts)).sum();
         voters.len() >= VOTERS_MIN && places >= voters.len() && voters.iter().any(has_majority)
     };
-    state.machines.values().map(|machine| &**machine).filter(is_needless).collect()
+    state.machines.values().map(|machine| &**machine).filter(has_avoidable_majority).collect()
 }
 
 /// Whether a machine has fewer voters than the hosts allow.
@@ -50,8 +52,8 @@ pub(super) fn is_short(hosts: &Candidates, machine: &MachineRecord) -> bool {
     machine.voters.len() < voters_of(machine.replicas as usize, hosts.available(&machine.voters))
 }
 
-/// From which host to which a voter should move, so that fewer share a zone. Each such move lowers the number of pairs in one zone,
-/// so they come to an end.
+/// The move of one voter, as `(from, to)`, after which fewer voters share a zone. Each such move lowers the number of
+/// pairs of voters in one zone, so repeating it terminates.
 pub(super) fn move_to_other_zone(
     hosts: &Candidates,
     voters: &[NodeId],

@@ -1,4 +1,5 @@
-//! A seeded test of healing in random clusters with several faults at once, against a model of how groups follow the records.
+//! A seeded test of healing in random clusters with several faults at once, against a model of how groups follow the
+//! records.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! What the hosts have reported to the planner. Owns what follows from that for one replica or host: whether it votes, whether it
-//! is sound, and whether a failure is the host's fault or the machine's.
+//! What the hosts have reported to the planner, and what follows from that for one replica or host: whether it votes,
+//! whether it is sound, and whether a failure is the host's fault or the machine's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,8 @@ use telegraft_raft::NodeId;
 
 use crate::state::{State, is_everywhere};
 
-/// The disk space that a replica with so much data needs: its database, and the chunks of its snapshots and kept states.
+/// The disk space that a replica with so much data needs: its database, and the chunks of its snapshots and kept
+/// states.
 #[must_use]
 pub fn replica_bytes(data_bytes: u64) -> u64 {
     data_bytes.saturating_mul(5) / 2
@@ -54,18 +55,19 @@ pub struct HostHistory {
     pub filling: BTreeSet<NodeId>,
     /// The hosts that are owed their share, and can take it.
     pub owed: BTreeSet<NodeId>,
-    /// Whether the hosts' engines differ. A move could then take a machine back to the old one, so those wait that can.
+    /// Whether the hosts' engines differ. A move could then take a machine back to an old engine, so moves that are not
+    /// urgent wait.
     pub is_upgrading: bool,
 }
 
 /// What the hosts have reported.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The hosts that answer, and whose disks do.
+    /// The free space of the hosts that answer, and whose disks answer.
     pub hosts: BTreeMap<NodeId, Room>,
-    /// What each of them says of itself.
+    /// What each of these hosts says about its own health.
     pub health: BTreeMap<NodeId, HostHealth>,
-    /// Whom each of them misses.
+    /// Which hosts each of these hosts does not hear from.
     pub missed: BTreeMap<NodeId, MissedHosts>,
     /// The groups that have a leader.
     pub groups: BTreeMap<u64, LedGroup>,
@@ -74,8 +76,9 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Adds a failure. A replica's host and its leader may both report it. A halt then counts most, because it forbids a
-    /// replacement; then the later stage; and then the host's own word, which names the cause.
+    /// Adds the failure of a replica. The replica's host and its leader may both report one, and only the more
+    /// significant report is kept. A halt counts most, because it forbids a replacement. Then comes the later stage,
+    /// and then the host's own report, which names the cause.
     pub fn add_failure(&mut self, failure: ReplicaFailure) {
         let weight = |one: &ReplicaFailure| {
             let is_halted = one.cause() == Cause::Halted && one.stage() != Stage::Past;
@@ -87,6 +90,7 @@ impl Survey {
         }
     }
 
+    /// Whether a host has answered the survey.
     pub(super) fn works(&self, id: NodeId) -> bool {
         self.hosts.contains_key(&id)
     }
@@ -117,8 +121,8 @@ impl Survey {
         self.failures.get(&(machine.group, id)).filter(|failure| failure.stage() != Stage::Past)
     }
 
-    /// Whether a machine should not go to a host, because its replica fails there or has lately. One that has recovered before
-    /// it lost its vote may stay.
+    /// Whether a machine should not go to a host, because its replica fails there or has lately. One that has recovered
+    /// before it lost its vote may stay.
     pub(super) fn has_failed(&self, id: NodeId, machine: &MachineRecord) -> bool {
         let is_remembered = self.failures.contains_key(&(machine.group, id)) && !self.voters(machine).contains(&id);
         is_remembered || self.failure(id, machine).is_some()
@@ -146,8 +150,8 @@ impl Survey {
         self.is_majority(self.voters(machine), machine)
     }
 
-    /// Whether most voters of a machine are sound, without the `flapping` hosts. Otherwise the machine itself is the likely cause
-    /// of its failures, and would take them to any other host.
+    /// Whether most voters of a machine are sound, without the `flapping` hosts. Otherwise the machine itself is the
+    /// likely cause of its failures, and would take them to any other host.
     pub(super) fn has_sound_majority(&self, machine: &MachineRecord, flapping: &BTreeSet<NodeId>) -> bool {
         let voters = self.voters(machine);
         let sound = voters.iter().filter(|id| self.is_sound(**id, machine) && !flapping.contains(*id));
@@ -187,7 +191,8 @@ impl Survey {
         self.is_moving(machine) && !machine.voters.iter().any(holds_up)
     }
 
-    /// The size of the data that a new voter copies. All hosts have that of the directory and of `main`.
+    /// The size of the data that a new voter must copy. It is 0 for the directory and `main`, which all hosts already
+    /// have.
     pub(super) fn bytes(&self, machine: &MachineRecord) -> u64 {
         if is_everywhere(machine) { 0 } else { self.groups.get(&machine.group).map_or(0, |led| led.bytes) }
     }
