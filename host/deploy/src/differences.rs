@@ -34,6 +34,8 @@ fn recorded_part(Manifest { machines, deployment, .. }: Manifest) -> Manifest {
     Manifest { machines: machines.into_iter().map(bare).collect(), deployment, roles: Vec::new() }
 }
 
+/// Flattens a manifest into descriptions and their values, so that two can be compared. Hashes are included if
+/// `has_hashes`.
 fn facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
     let roles = manifest.roles.iter().map(|role| (format!("the role {}", role.name), listed(&role.permissions)));
     let mut all: BTreeMap<_, _> = roles.collect();
@@ -52,7 +54,8 @@ fn listed(all: &[String]) -> String {
     format!("[{}]", printable(&all.join(", ")))
 }
 
-/// The key of a manifest's hashes, which are `KEY:DIGITS`. Those of different keys cannot be compared.
+/// The id of the key with which a manifest's hashes were made. A hash is `KEY:DIGITS`, and hashes of different keys
+/// cannot be compared.
 pub(crate) fn key_of(manifest: &Manifest) -> Option<&str> {
     let secrets = manifest.machines.iter().flat_map(|entry| &entry.secrets).map(|one| &one.value_hash);
     let webhooks = manifest.machines.iter().flat_map(|entry| &entry.webhooks).map(|one| &one.url_hash);
@@ -115,7 +118,7 @@ fn sign_in(rules: Option<&SignInRules>) -> Vec<String> {
     lines
 }
 
-/// Who may sign in only with the second deployment; `None` if nobody.
+/// Who may sign in under the deployment `is`, but not under `was`; `None` if nobody.
 pub(crate) fn newly_allowed(was: Option<&Deployment>, is: &Deployment) -> Option<String> {
     let known = was.and_then(|was| was.sign_in.as_ref()).map(|rules| rules.providers.as_slice()).unwrap_or_default();
     let mut found = Vec::new();
@@ -127,7 +130,7 @@ pub(crate) fn newly_allowed(was: Option<&Deployment>, is: &Deployment) -> Option
     (!found.is_empty()).then(|| listed(&found))
 }
 
-/// What logins get only with the second rules; `None` if nothing.
+/// What logins get under the rules `is`, but not under `was`; `None` if nothing.
 pub(crate) fn newly_granted(was: &SignInRules, is: &SignInRules) -> Option<String> {
     let is_known = |new: &str| was.grants.iter().any(|old| includes(Grant::of(old), Grant::of(new)));
     let grants: Vec<String> = is.grants.iter().filter(|new| !is_known(new)).cloned().collect();
@@ -144,7 +147,7 @@ fn includes(wide: Grant<'_>, narrow: Grant<'_>) -> bool {
     has_role && wide.covers(narrow.machines.unwrap_or("*"))
 }
 
-/// The clusters whose files only the second storage removes.
+/// The former clusters that `is` lists and `was` does not. The files that only they need will be removed.
 pub(crate) fn newly_former(was: Option<&FileStorage>, is: &FileStorage) -> Vec<String> {
     is.former_clusters.iter().filter(|id| was.is_none_or(|was| !was.former_clusters.contains(id))).cloned().collect()
 }
@@ -202,7 +205,13 @@ pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
     for Route { http_method, path, method, machine, signature, public, .. } in
         is.routes.iter().filter(|new| !was.routes.contains(new))
     {
-        let access = signature.as_ref().map_or(if *public { "PUBLIC" } else { "needs a token" }, |_| "signed");
+        let access = if signature.is_some() {
+            "signed"
+        } else if *public {
+            "PUBLIC"
+        } else {
+            "needs a token"
+        };
         lines.push(format!("{http_method} {path} ({access}) runs {method} in {machine}"));
     }
     let is_kept =

@@ -48,8 +48,8 @@ pub fn owed_machines(revision: &Revision) -> impl Iterator<Item = &str> {
     revision.progress.iter().flat_map(|progress| &progress.owed).map(|owed| &*owed.machine)
 }
 
-/// The machines that the last finished revision has not reached, and that nothing will reach before the next deployment: it was
-/// canceled, or the revision that took over has failed.
+/// The machines that the last finished revision has not reached, and that nothing will reach before the next
+/// deployment: it was canceled, or the revision that took over has failed.
 #[must_use]
 pub fn machines_left_behind(history: &[Revision]) -> Vec<String> {
     let has_stopped = history.first().is_some_and(|newest| state(newest) == State::Failed || is_canceled(newest));
@@ -63,8 +63,8 @@ pub(crate) fn is_canceled(revision: &Revision) -> bool {
     revision.progress.as_ref().is_some_and(|progress| progress.canceled)
 }
 
-/// The revisions before `number` that are done, and that a machine has missed since the last one reached it, the newest first.
-/// For a prefix, each of them has missed some of its machines.
+/// The finished revisions before `number` that a machine has missed since the last one reached it, the newest first.
+/// For a prefix, these are the revisions that some of its machines have missed.
 pub(crate) fn missed<'h>(number: u64, history: &'h [Revision], machines: &str) -> Vec<&'h Revision> {
     let done = history.iter().filter(|one| one.number < number && state(one) == State::Done);
     done.take_while(|one| owed_machines(one).any(|name| Selector(machines).covers(name))).collect()
@@ -78,23 +78,26 @@ pub(crate) fn last_done(history: &[Revision]) -> Option<&Revision> {
 #[must_use]
 pub fn rollback_target(history: &[Revision]) -> u64 {
     let Some((newest, done)) = history.first().zip(last_done(history)) else { return 0 };
+    // The unfinished revisions since `done` that serve the same modules, routes and page as `done`.
     let harmless = history.iter().filter(|one| one.number > done.number && deployment(one) == deployment(done));
     let target = match newest.kind() {
+        // The last rollback has not finished, so it is repeated.
         Kind::Rollback if newest.number != done.number => newest.origin,
-        // A failed revision that is no longer kept may have changed modules too.
+        // A failed revision may have changed modules, so return to the last finished one. That includes failed
+        // revisions that are no longer kept.
         _ if (harmless.count() as u64) < newest.number.saturating_sub(done.number) => done.number,
         _ => done.before,
     };
     if history.iter().any(|one| one.number == target) { target } else { 0 }
 }
 
-/// The revisions before one that is planned.
+/// The revisions before one that is planned. They tell an edit of the file from a change by an operator.
 pub(crate) struct Past<'h> {
-    /// The newest one that is done, and is no rollback.
+    /// The newest revision that is done, and is no rollback.
     pub deployed: Option<&'h Revision>,
-    /// Those that have failed since, but rollbacks.
+    /// The revisions that have failed since, except rollbacks.
     pub failed: Vec<&'h Revision>,
-    /// Whether some of those since are no longer kept.
+    /// Whether some of the revisions since `deployed` are no longer kept.
     has_gap: bool,
 }
 
@@ -103,8 +106,8 @@ impl<'h> Past<'h> {
         Self::with_done_before(number, history, number)
     }
 
-    /// The past of what is stored in some machines themselves. The revisions that they have missed count as failed, so that the
-    /// values which they still have from before are not taken for an operator's.
+    /// Like [`Self::before`], for values that are stored in some machines themselves. The revisions that these machines
+    /// have missed count as failed, so that the older values which they still have are not taken for an operator's.
     pub fn of_machines(number: u64, history: &'h [Revision], machines: &str) -> Self {
         let first_missed = missed(number, history, machines).last().map_or(number, |one| one.number);
         Self::with_done_before(number, history, first_missed)
@@ -127,7 +130,8 @@ impl<'h> Past<'h> {
         entry(self.deployed?, machines)
     }
 
-    /// Whether the file has had a value ever since it was last deployed.
+    /// Whether `has` holds for the last deployed revision and for all that have failed since. `false` if that is
+    /// unknown, because some of them are no longer kept, or if none was deployed.
     pub fn always(&self, has: impl Fn(&Revision) -> bool) -> bool {
         !self.has_gap && self.deployed.is_some_and(&has) && self.failed.iter().copied().all(&has)
     }

@@ -1,9 +1,9 @@
-//! What a deployment does (docs/modules/projects.md), without any I/O or clock. `host/deployer` observes a cluster and makes
-//! the steps.
+//! A project's file, and the planning of its deployments (docs/modules/projects.md), without any I/O or clock.
+//! `host/deployer` observes a cluster and carries out the steps.
 //!
-//! [`draft`] and [`derive()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each step follows
-//! from the cluster's state, so the plan after an interruption has just the rest, and an empty one means success. A *history* is
-//! the revisions that the cluster keeps of a project, the newest first.
+//! [`draft`] and [`derive()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each
+//! step follows from the cluster's state, so the plan after an interruption has just the rest, and an empty one means
+//! success. A *history* is the revisions that the cluster keeps of a project, the newest first.
 //!
 //! A revision may *defer* machines. Its plans then leave them out, and [`catch_up`] plans for each of them afterward.
 //!
@@ -17,7 +17,7 @@
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
 //! | `trials` | the dry runs of modules, and the verdict on them |
-//! | `differences`, `words` | texts for people |
+//! | `differences`, `text` | texts for people |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

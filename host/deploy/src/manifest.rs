@@ -1,4 +1,5 @@
-//! The rules of a manifest that need no cluster. Any client of the API can send one, and a plan relies on them to come to an end.
+//! The rules of a manifest that need no cluster. Any client of the API can send a manifest, so hosts check it again.
+//! The planner relies on these rules: with a name that is listed twice, for example, a plan might never become empty.
 
 use std::collections::BTreeSet;
 
@@ -71,11 +72,14 @@ fn check_entry(entry: &WantedMachines) -> Result<(), String> {
     let rule = "a webhook's `url` looks like https://HOST/PATH; one with a password or a query belongs into `values`";
     ensure(entry.webhooks.iter().all(|one| is_bare(&one.url)), rule)?;
     let [min, max] = [Limits::MIN, Limits::MAX].map(|bound| internal::Limits::from(bound).named());
-    for ((name, least), (_, most)) in min.into_iter().zip(max) {
+    for ((name, min_value), (_, max_value)) in min.into_iter().zip(max) {
         let limit = LIMITS.iter().find(|limit| limit.name == name).zip(entry.limits);
-        let asked = limit.map_or(0, |(limit, all)| (limit.of)(&all));
-        ensure(asked <= most, format!("{name} can be at most {most}, but {asked} was requested"))?;
-        ensure(asked == 0 || asked >= least, format!("{name} must be at least {least}, but {asked} was requested"))?;
+        let requested = limit.map_or(0, |(limit, all)| (limit.of)(&all));
+        ensure(requested <= max_value, format!("{name} can be at most {max_value}, but {requested} was requested"))?;
+        ensure(
+            requested == 0 || requested >= min_value,
+            format!("{name} must be at least {min_value}, but {requested} was requested"),
+        )?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use telegraft_proto::{
     },
 };
 
-/// What a plan depends on. The lists are those of the whole cluster.
+/// The observed state of a cluster: all that a plan depends on. The lists are those of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
     /// The name of the project.
@@ -28,7 +28,8 @@ pub struct Observed {
     pub default_limits: Limits,
     /// The machines that the names and prefixes of [`machines_of`](crate::machines_of) cover, by name.
     pub machines: BTreeMap<String, Machine>,
-    /// Further such machines, which exist and were not asked. A plan leaves their modules, settings, limits and replicas alone.
+    /// Further such machines, which exist but were not queried because the revision defers them. A plan leaves their
+    /// modules, settings, limits and replicas alone.
     pub deferred: BTreeSet<String>,
     /// The settings of exactly these names and prefixes, with their sources.
     pub settings: BTreeMap<String, Vec<Setting>>,
@@ -48,7 +49,8 @@ pub struct Observed {
     pub webhooks: Vec<Webhook>,
     /// The rollouts, also closed ones.
     pub rollouts: Vec<Rollout>,
-    /// The keyed hashes of hidden values, by kind, machines and name as they are listed. One that is missing is not compared.
+    /// The keyed hashes of hidden values, by their kind, their machines and their name. A value without a hash is not
+    /// compared.
     pub hashes: BTreeMap<(Kind, String, String), String>,
 }
 
@@ -59,7 +61,7 @@ pub struct Machine {
     pub replicas: u32,
     /// Its active module.
     pub module: Option<ModuleInfo>,
-    /// Whether that can migrate its data back.
+    /// Whether the active module can migrate its data back to an earlier schema version.
     pub downgrades: bool,
 }
 
@@ -81,12 +83,14 @@ impl Observed {
         all.max_by_key(|one| narrowness(&one.machines))
     }
 
+    /// The hash of a hidden value; empty if it is unknown.
     pub(crate) fn hash(&self, kind: Kind, machines: &str, name: &str) -> &str {
         self.hashes.get(&(kind, machines.to_owned(), name.to_owned())).map_or("", String::as_str)
     }
 }
 
-/// Orders names and prefixes that cover the same machine. The greatest one wins.
+/// A rank for the names and prefixes that cover the same machine: a longer prefix ranks higher, and a full name
+/// highest.
 pub(crate) fn narrowness(machines: &str) -> usize {
     Selector(machines).prefix().map_or(usize::MAX, str::len)
 }

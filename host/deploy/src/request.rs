@@ -1,4 +1,5 @@
-//! The revision that a request asks for. Owns that it follows the expected one, and that no environment replaces another unasked.
+//! Drafts the revision that a request asks for. It must directly follow the revision that the request expects, and must
+//! not replace another environment unless the request says so.
 
 use std::collections::BTreeSet;
 
@@ -54,33 +55,35 @@ impl Refused {
 /// # Errors
 ///
 /// See [`Refused`].
-pub fn draft(asked: &DeployProject, history: &[Revision]) -> Result<Revision, Refused> {
-    check(asked).map_err(Refused::Invalid)?;
-    let project = &asked.project;
+pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, Refused> {
+    check(request).map_err(Refused::Invalid)?;
+    let project = &request.project;
     let newest = history.first();
     let done = last_done(history);
-    let has = newest.and_then(|newest| newest.environment.as_ref());
-    let named = Some(&asked.environment).filter(|name| asked.manifest.is_some() || !name.is_empty());
-    check_environment(asked, has, named)?;
+    let current_environment = newest.and_then(|newest| newest.environment.as_ref());
+    let requested_environment =
+        Some(&request.environment).filter(|name| request.manifest.is_some() || !name.is_empty());
+    check_environment(request, current_environment, requested_environment)?;
     let number = newest.map_or(0, |newest| newest.number);
     if newest.is_some_and(|newest| state(newest) == State::Running) {
         return Err(Refused::Overtaken(format!(
             "revision {number} of {project} is being deployed: repeat this afterward"
         )));
     }
-    if asked.expected != number {
+    if request.expected != number {
         return Err(Refused::Overtaken(format!(
             "another deployment has come first: {project} is at revision {number}, not {}. See `telegraft deploy --status`",
-            asked.expected
+            request.expected
         )));
     }
-    let origin = asked.manifest.is_none().then(|| origin(asked, history)).transpose()?;
+    let origin = if request.manifest.is_none() { Some(origin(request, history)?) } else { None };
     // An earlier revision brings the domains of its own environment.
-    let environment = origin.and_then(|origin| origin.environment.as_ref()).or(named).or(has);
-    check_environment(asked, has, environment)?;
+    let environment =
+        origin.and_then(|origin| origin.environment.as_ref()).or(requested_environment).or(current_environment);
+    check_environment(request, current_environment, environment)?;
     let (kind, manifest) = match origin {
-        None => (Kind::Deployment, asked.manifest.clone()),
-        Some(origin) if !asked.rollback && is_whole(origin) => (Kind::Return, Some(returned(origin))),
+        None => (Kind::Deployment, request.manifest.clone()),
+        Some(origin) if !request.rollback && is_whole(origin) => (Kind::Return, Some(returned(origin))),
         Some(origin) => (Kind::Rollback, Some(rolled_back(done.unwrap_or(origin), origin))),
     };
     let mut revision = Revision {
@@ -89,39 +92,43 @@ pub fn draft(asked: &DeployProject, history: &[Revision]) -> Result<Revision, Re
         origin: origin.map_or(0, |origin| origin.number),
         environment: environment.cloned(),
         manifest,
-        for_dev: asked.for_dev,
-        id: asked.id,
-        deferred: Vec::from_iter(BTreeSet::from_iter(asked.defer.iter().cloned())),
-        allow_edited_migrations: asked.allow_edited_migrations && !asked.defer.is_empty(),
+        for_dev: request.for_dev,
+        id: request.id,
+        deferred: Vec::from_iter(BTreeSet::from_iter(request.defer.iter().cloned())),
+        allow_edited_migrations: request.allow_edited_migrations && !request.defer.is_empty(),
         progress: Some(RevisionProgress { state: State::Running.into(), ..RevisionProgress::default() }),
         ..Revision::default()
     };
-    if let Some(done) = done.filter(|_| !asked.rollback) {
+    if !request.rollback
+        && let Some(done) = done
+    {
+        // A rollback should change what is served, so it skips a revision with the same modules, routes and page.
         revision.before = if deployment(done) == deployment(&revision) { done.before } else { done.number };
     }
     Ok(revision)
 }
 
-fn check(asked: &DeployProject) -> Result<(), String> {
-    settings::check_name(&asked.project).map_err(|rule| format!("`project`: {rule}"))?;
-    if asked.environment.len() > settings::NAME_BYTES_MAX || asked.environment.chars().any(char::is_control) {
+fn check(request: &DeployProject) -> Result<(), String> {
+    settings::check_name(&request.project).map_err(|rule| format!("`project`: {rule}"))?;
+    if request.environment.len() > settings::NAME_BYTES_MAX || request.environment.chars().any(char::is_control) {
         return Err(format!("the name of an environment has at most {} printable bytes", settings::NAME_BYTES_MAX));
     }
-    if asked.defer.len() > DEFERRED_MAX {
+    if request.defer.len() > DEFERRED_MAX {
         return Err(format!("a deployment defers at most {DEFERRED_MAX} machines"));
     }
-    if asked.defer.iter().any(|name| name.is_empty() || Selector(name).is_prefix()) {
+    if request.defer.iter().any(|name| name.is_empty() || Selector(name).is_prefix()) {
         return Err("name each deferred machine in full: an empty name or a prefix cannot be deferred".to_owned());
     }
-    match (&asked.manifest, asked.rollback, asked.revision) {
+    match (&request.manifest, request.rollback, request.revision) {
         (Some(manifest), false, 0) => check_manifest(manifest),
         (None, true, 0) | (None, false, 1..) => Ok(()),
         _ => Err("set exactly one of `manifest`, `rollback` and `revision`".to_owned()),
     }
 }
 
-fn check_environment(asked: &DeployProject, has: Option<&String>, new: Option<&String>) -> Result<(), Refused> {
-    let Some((has, new)) = has.zip(new).filter(|(has, new)| has != new && !asked.changes_environment) else {
+/// Refuses to replace the environment that the project `has` by a `new` one, unless the request allows that.
+fn check_environment(request: &DeployProject, has: Option<&String>, new: Option<&String>) -> Result<(), Refused> {
+    let Some((has, new)) = has.zip(new).filter(|(has, new)| has != new && !request.changes_environment) else {
         return Ok(());
     };
     let [has, new] = [has, new]
@@ -129,13 +136,14 @@ fn check_environment(asked: &DeployProject, has: Option<&String>, new: Option<&S
     Err(Refused::Environment(format!(
         "this cluster runs {} with {has}, and this deployment has {new}. Each environment needs its own cluster: check \
          --env and --host, or replace it with --change-environment",
-        asked.project
+        request.project
     )))
 }
 
-fn origin<'h>(asked: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, Refused> {
-    let project = &asked.project;
-    let number = if asked.rollback { rollback_target(history) } else { asked.revision };
+/// The earlier revision to which a rollback or a return goes back.
+fn origin<'h>(request: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, Refused> {
+    let project = &request.project;
+    let number = if request.rollback { rollback_target(history) } else { request.revision };
     history.iter().find(|one| one.number == number).ok_or_else(|| {
         Refused::NoTarget(match number {
             0 => format!(
@@ -157,7 +165,8 @@ fn returned(origin: &Revision) -> Manifest {
     manifest
 }
 
-/// The manifest of `base`, with the modules, routes and page of `origin`. Machines that `origin` lacks keep their modules.
+/// The manifest of `base`, with the modules, routes and page of `origin`. Machines that `origin` lacks keep their
+/// modules.
 fn rolled_back(base: &Revision, origin: &Revision) -> Manifest {
     let mut manifest =
         Manifest { deployment: deployment(origin).cloned(), ..base.manifest.clone().unwrap_or_default() };
@@ -171,7 +180,8 @@ fn rolled_back(base: &Revision, origin: &Revision) -> Manifest {
         if entries(origin).iter().any(|one| one.module.is_some() && Selector(&one.machines).overlaps(&own.machines)) {
             own.module = entry(origin, &own.machines).and_then(|one| one.module.clone());
         }
-        if let Some(module) = own.module.as_mut().filter(|_| !stays_whole) {
+        // Modules with nothing but a digest mark the result as incomplete, like its base. See `is_whole`.
+        if !stays_whole && let Some(module) = own.module.as_mut() {
             *module = WantedModule { digest: module.digest.clone(), ..WantedModule::default() };
         }
     }

@@ -5,16 +5,23 @@ use telegraft_proto::v1::{
     Project, SetTemplate, Setting, StartRollout,
 };
 
-/// What a step does to its target. It is made when the machines have it. It may hold a hidden value, so it is never printed.
+/// What a step does to its target. The step is complete when the machines have the change. A change may contain a
+/// hidden value, so its `Debug` prints only its kind.
 #[derive(Clone, PartialEq)]
 pub enum Change {
     /// Sets a role.
     Role(AccessEntry),
-    /// Adds the first grants to those that the target has by then, and takes the second back. An entry without any is removed.
-    Grants(Vec<String>, Vec<String>),
+    /// Changes the grants that the target has by then. A target that is left without any loses its access record.
+    Grants {
+        /// The grants to add.
+        add: Vec<String>,
+        /// The grants to take away.
+        remove: Vec<String>,
+    },
     /// Sets a secret.
     Secret(NewSecret),
-    /// Gives the secret with this name other destinations, and keeps its value. Needs feature level 12.
+    /// Gives the secret with this name other destinations, and keeps its value. Only a host can do that, so it needs
+    /// a cluster with revisions.
     SecretDestinations(String, Vec<String>),
     /// Allows a destination.
     Allow(Destination),
@@ -32,7 +39,8 @@ pub enum Change {
     Replicas(u32),
     /// Activates a module on one machine.
     Activate(ActivateModule),
-    /// Starts or joins a rollout, and follows it to its end. If the prefix has no machines, setting its template's module is enough.
+    /// Starts or joins a rollout, and follows it to its end. If the prefix has no machines, setting its template's
+    /// module is enough.
     RollOut(StartRollout),
     /// Cancels the rollout with this number.
     CancelRollout(u64),
@@ -40,7 +48,7 @@ pub enum Change {
     Webhook(NewWebhook),
     /// Removes the webhook with this name.
     RemoveWebhook(String),
-    /// Has hosts serve the revision. This is the project's record then.
+    /// Makes hosts serve the revision, by storing this as the project's record.
     Publish(Box<Project>),
 }
 
@@ -50,7 +58,7 @@ impl Change {
     pub fn action(&self) -> &'static str {
         match self {
             Self::Role(_) => "role",
-            Self::Grants(..) => "grants",
+            Self::Grants { .. } => "grants",
             Self::Secret(_) | Self::SecretDestinations(..) => "secret",
             Self::Allow(_) | Self::Disallow(_) => "destination",
             Self::Settings(..) => "settings",

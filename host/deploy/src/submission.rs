@@ -1,8 +1,9 @@
-//! What a new revision takes from the cluster: the values that it spares, and the hashes of hidden ones. Owns when none is needed.
+//! Completes a new revision with what it takes from the cluster: the values that it spares, and the hashes of hidden
+//! values. Also decides that no new revision is needed if nothing has changed.
 
 use telegraft_directory::is_whole;
 use telegraft_proto::v1::{
-    HiddenValue, Manifest, Revision, hidden_value::Kind as Hidden, revision::Kind, revision_progress::State,
+    HiddenValue, Manifest, Revision, hidden_value::Kind as HiddenKind, revision::Kind, revision_progress::State,
 };
 
 use crate::{
@@ -16,7 +17,7 @@ use crate::{
 /// A revision that is ready to be stored, if its plan has no obstacles after the dry runs.
 #[derive(Clone)]
 pub struct Derived {
-    /// The new revision, or else the one that the cluster runs.
+    /// The new revision. If nothing has changed, the revision that the cluster already runs.
     pub revision: Revision,
     /// Its first plan.
     pub plan: Plan,
@@ -26,14 +27,15 @@ pub struct Derived {
     pub is_new: bool,
 }
 
-/// Completes a [`draft`](crate::draft), and plans it. `hash` is that of [`Observed::hashes`]; its text is empty if there are none.
+/// Completes a [`draft`](crate::draft), and plans it. `hash` computes the keyed hash of a hidden value, like those in
+/// [`Observed::hashes`]. It returns an empty text if the cluster has no key for that.
 #[must_use]
 pub fn derive(
     mut revision: Revision,
     history: &[Revision],
     observed: &Observed,
     values: &[HiddenValue],
-    hash: &dyn Fn(Hidden, &str) -> String,
+    hash: &dyn Fn(HiddenKind, &str) -> String,
 ) -> Derived {
     let mut values = hashed(&mut revision, values, hash);
     let mut plan = first_plan(&revision, history, observed, &values);
@@ -45,17 +47,7 @@ pub fn derive(
         plan.obstacles.extend(wider_logins(revision.origin, history, observed));
         plan.obstacles.extend(loss_of_files(revision.origin, history, observed));
     } else {
-        // What no step sets keeps the value that it has. A removed secret does not take that of its prefix, so that it can return.
-        each_hash(&mut revision.manifest, |kind, machines, name, known| {
-            let is_removed = kind == Hidden::Secret && plan.spared.contains(&format!("{machines} secret {name}"));
-            if !is_removed && !values.iter().any(|one| is_for(one, kind, machines, name)) {
-                let secret = observed.secret(machines, name).filter(|_| kind == Hidden::Secret);
-                let has = observed.hash(kind, secret.map_or(machines, |secret| &secret.machines), name);
-                if !has.is_empty() {
-                    has.clone_into(known);
-                }
-            }
-        });
+        adopt_cluster_hashes(&mut revision, &plan, &values, observed);
     }
     let is_same = |newest: &&Revision| {
         state(newest) == State::Done
@@ -63,43 +55,69 @@ pub fn derive(
             && want_the_same(newest, &revision)
             && owes_the_same(newest, &revision)
     };
-    let is_needless = plan.steps.is_empty() && plan.obstacles.is_empty() && observed.projects.contains(&plan.record);
-    let same = history.first().filter(|_| is_needless).filter(is_same).cloned();
+    let changes_nothing =
+        plan.steps.is_empty() && plan.obstacles.is_empty() && observed.projects.contains(&plan.record);
+    let same = if changes_nothing { history.first().filter(is_same).cloned() } else { None };
     if let Some(same) = &same {
+        // No new revision is stored, so the notes must name the running one.
         let [unused, running] = [revision.number, same.number].map(restoring);
         plan.notes.iter_mut().for_each(|note| *note = note.replace(&unused, &running));
     }
     Derived { is_new: same.is_none(), revision: same.unwrap_or(revision), plan, values }
 }
 
-fn is_for(value: &HiddenValue, kind: Hidden, machines: &str, name: &str) -> bool {
+/// Records in a revision the cluster's hashes of the hidden values that no step sets, because those keep the values
+/// that they have. `values` are the ones that steps set.
+fn adopt_cluster_hashes(revision: &mut Revision, plan: &Plan, values: &[HiddenValue], observed: &Observed) {
+    each_hash(&mut revision.manifest, |kind, machines, name, revision_hash| {
+        // A secret that stays removed keeps the file's hash instead of that of its prefix's secret, so that a later
+        // return to this revision can set it.
+        let stays_removed = kind == HiddenKind::Secret && plan.spared.contains(&format!("{machines} secret {name}"));
+        if stays_removed || values.iter().any(|one| is_for(one, kind, machines, name)) {
+            return;
+        }
+        let secret = if kind == HiddenKind::Secret { observed.secret(machines, name) } else { None };
+        let cluster_hash = observed.hash(kind, secret.map_or(machines, |secret| &secret.machines), name);
+        if !cluster_hash.is_empty() {
+            cluster_hash.clone_into(revision_hash);
+        }
+    });
+}
+
+fn is_for(value: &HiddenValue, kind: HiddenKind, machines: &str, name: &str) -> bool {
     value.kind() == kind && value.machines == machines && value.name == name
 }
 
-fn each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(Hidden, &str, &str, &mut String)) {
+/// Calls `visit` with the kind, the machines, the name and the hash of each hidden value in a manifest.
+fn each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(HiddenKind, &str, &str, &mut String)) {
     for entry in manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
         for secret in &mut entry.secrets {
-            visit(Hidden::Secret, &entry.machines, &secret.name, &mut secret.value_hash);
+            visit(HiddenKind::Secret, &entry.machines, &secret.name, &mut secret.value_hash);
         }
         for webhook in &mut entry.webhooks {
-            visit(Hidden::WebhookUrl, &entry.machines, &webhook.name, &mut webhook.url_hash);
+            visit(HiddenKind::WebhookUrl, &entry.machines, &webhook.name, &mut webhook.url_hash);
             if !webhook.secret_variable.is_empty() {
-                visit(Hidden::WebhookSecret, &entry.machines, &webhook.name, &mut webhook.secret_hash);
+                visit(HiddenKind::WebhookSecret, &entry.machines, &webhook.name, &mut webhook.secret_hash);
             }
         }
     }
 }
 
-/// Fills in the hashes of a new manifest, and returns their values. An earlier manifest takes only values that have its hashes.
-fn hashed(revision: &mut Revision, given: &[HiddenValue], hash: &dyn Fn(Hidden, &str) -> String) -> Vec<HiddenValue> {
+/// Fills in the hashes of a new manifest from the `given` values, and returns the values that it has used. The manifest
+/// of an earlier revision already has hashes, and takes only values that match them.
+fn hashed(
+    revision: &mut Revision,
+    given: &[HiddenValue],
+    hash: &dyn Fn(HiddenKind, &str) -> String,
+) -> Vec<HiddenValue> {
     let is_new = revision.kind() == Kind::Deployment;
     let mut offered = given.to_vec();
     let mut taken = Vec::new();
     offered.retain(|one| !one.value.is_empty());
-    // Most URLs have no hidden part.
+    // Most URLs have no hidden part, so the visible URL is offered as the whole one.
     for entry in revision.manifest.iter().flat_map(|manifest| &manifest.machines) {
         offered.extend(entry.webhooks.iter().map(|webhook| HiddenValue {
-            kind: Hidden::WebhookUrl.into(),
+            kind: HiddenKind::WebhookUrl.into(),
             machines: entry.machines.clone(),
             name: webhook.name.clone(),
             value: webhook.url.clone(),
@@ -124,7 +142,7 @@ fn needs(step: &Step, value: &HiddenValue) -> bool {
         Change::Webhook(webhook) => (false, &webhook.name),
         _ => return false,
     };
-    is_secret == (value.kind() == Hidden::Secret) && step.target == value.machines && *name == value.name
+    is_secret == (value.kind() == HiddenKind::Secret) && step.target == value.machines && *name == value.name
 }
 
 /// Whether the newest revision is still to reach exactly those machines that a new one would defer.
@@ -132,13 +150,15 @@ fn owes_the_same(newest: &Revision, new: &Revision) -> bool {
     !is_canceled(newest) && owed_machines(newest).eq(new.deferred.iter().map(String::as_str))
 }
 
-/// An operator's rotation of a secret or of the cluster's key is no reason for a revision. All of a webhook's URL is in the file.
+/// Whether two revisions have the same manifest. The hashes of secrets are ignored, because an operator's rotation of a
+/// secret or of the cluster's key is no reason for a new revision. The hash of a webhook's URL counts, because all of
+/// it is in the file.
 fn want_the_same(one: &Revision, other: &Revision) -> bool {
     let is_comparable = one.manifest.as_ref().and_then(key_of) == other.manifest.as_ref().and_then(key_of);
     let [one, other] = [one, other].map(|revision| {
         let mut manifest = revision.manifest.clone();
         each_hash(&mut manifest, |kind, _, _, known| {
-            if kind != Hidden::WebhookUrl || !is_comparable {
+            if kind != HiddenKind::WebhookUrl || !is_comparable {
                 known.clear();
             }
         });
@@ -147,7 +167,8 @@ fn want_the_same(one: &Revision, other: &Revision) -> bool {
     one == other
 }
 
-/// Refuses a rollback to a revision whose users have been removed since. Even their old logins would work again.
+/// Refuses a rollback to revision `number` if that allows users who have since been removed from sign-in. Even their
+/// old logins would work again.
 fn readmission(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
     let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;
@@ -158,7 +179,8 @@ fn readmission(number: u64, history: &[Revision], observed: &Observed) -> Option
     ))
 }
 
-/// Refuses a rollback to a revision whose logins may do more, or last longer. That would also apply to the present ones.
+/// Refuses a rollback to a revision whose logins may do more, or last longer. That would also apply to the present
+/// ones.
 fn wider_logins(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
     let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;
@@ -169,7 +191,8 @@ fn wider_logins(number: u64, history: &[Revision], observed: &Observed) -> Optio
     ))
 }
 
-/// Refuses a rollback to a revision with further `former_clusters`. One may have been taken out because it still runs.
+/// Refuses a rollback to a revision with further `former_clusters`, whose files would be removed. Such a cluster may
+/// have been taken off the list because it still runs.
 fn loss_of_files(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
     let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;

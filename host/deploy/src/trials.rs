@@ -1,5 +1,5 @@
-//! The dry runs of a plan, and the verdict on them. Owns which machines get one: each that would migrate, and one for each other
-//! module that is replaced.
+//! The dry runs of a plan, and their evaluation. A *trial* covers machines that are alike. If the module would migrate
+//! their data, each of them gets a dry run. Otherwise the first one stands for all.
 
 use std::time::Duration;
 
@@ -25,9 +25,9 @@ pub struct Trial {
     /// The target of the step that gives them the module.
     pub(crate) target: String,
     pub(crate) request: TryModule,
-    /// The first of them.
+    /// The first of the machines, as it is now.
     pub(crate) has: Machine,
-    /// Whether the project has never had one of them.
+    /// Whether any of the machines has never belonged to the project.
     pub(crate) is_foreign: bool,
 }
 
@@ -35,9 +35,12 @@ impl Trial {
     /// The next dry run; `None` if no more are needed.
     #[must_use]
     pub fn request(&self) -> Option<TryModule> {
-        let goes_on = self.reports.last().is_none_or(|last| last.refused.is_empty());
-        let migrates = self.reports.first().is_none_or(|first| first.init_runs || self.lowers_schema(first));
-        let machine = self.machines.get(self.reports.len()).filter(|_| goes_on && migrates)?;
+        let none_refused = self.reports.last().is_none_or(|last| last.refused.is_empty());
+        let may_migrate = self.reports.first().is_none_or(|first| first.init_runs || self.lowers_schema(first));
+        if !none_refused || !may_migrate {
+            return None;
+        }
+        let machine = self.machines.get(self.reports.len())?;
         Some(TryModule { machine: machine.clone(), ..self.request.clone() })
     }
 
@@ -45,13 +48,17 @@ impl Trial {
         self.has.module.as_ref().is_some_and(|active| active.name == report.name && report.schema < active.schema)
     }
 
-    /// What is to be said about an edited migration. A way back may undo such an edit.
+    /// The message about a migration that was edited after it ran, if there is one. A return to an earlier module is
+    /// exempt, because it may undo such an edit.
     pub(crate) fn edit(&self) -> Option<String> {
-        let edited = edited(self.reports.first()?).filter(|_| !self.request.returns)?;
+        if self.request.returns {
+            return None;
+        }
+        let edited = edited(self.reports.first()?)?;
         Some(format!("{}: {edited}", some_of(&self.machines)))
     }
 
-    /// What is to be said about changes that break clients.
+    /// The message about changes that break deployed clients, if there are any.
     pub(crate) fn breakage(&self) -> Option<String> {
         let first = self.reports.first().filter(|first| !first.breaking_changes.is_empty())?;
         let changes: Vec<_> = first.breaking_changes.iter().map(|change| printable(change)).collect();

@@ -5,6 +5,7 @@ use telegraft_ports::sizes::grouped;
 /// Maximum number of machines that a text names.
 const NAMED_MAX: usize = 10;
 
+/// A number with its noun: `1 replica`, `3 replicas`.
 pub(crate) fn counted(number: u64, thing: &str) -> String {
     format!("{} {thing}{}", grouped(number), if number == 1 { "" } else { "s" })
 }
@@ -22,7 +23,8 @@ pub fn some_of(names: &[String]) -> String {
     }
 }
 
-/// A text from outside as a part of a line, which it cannot leave.
+/// A text from outside, for use within a line of output. It is quoted and escaped if it has control characters, so that
+/// it cannot forge further lines.
 pub(crate) fn printable(text: &str) -> String {
     if text.chars().any(char::is_control) { format!("{text:?}") } else { text.to_owned() }
 }

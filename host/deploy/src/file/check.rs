@@ -1,4 +1,5 @@
-//! The rules of a project's file that need no cluster. Its values become the API's messages here, in the forms that a cluster lists.
+//! Checks the rules of a project's file that need no cluster, and converts its values to the API's messages, in the
+//! normal forms in which a cluster lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,13 +71,17 @@ impl ProjectFile {
         self.page_headers()?;
         self.sign_in_rules()?;
         self.check_files()?;
+        // The modules are not built yet, so a placeholder stands for each method's full name.
         self.routes(|_, _| Ok("a.A/B".to_owned())).map(drop)
     }
 
+    /// Turns the error of `result` into a [`FileError`] at the line of `place`.
     fn at<K, T>(&self, place: &Spanned<K>, result: Result<T, impl AsRef<str>>) -> Result<T, FileError> {
         result.map_err(|why| self.error(place.span(), why))
     }
 
+    /// Checks the name of one `[machines]` entry, and that it gets exactly one module: its own, or that of a wider
+    /// prefix.
     fn check_machines(&self, key: &Spanned<String>, machines: &Machines) -> Result<(), FileError> {
         let name = key.get_ref();
         self.at(key, check_machines(name))?;
@@ -84,19 +89,21 @@ impl ProjectFile {
             .machines
             .iter()
             .find(|(other, has)| *other != key && has.module.is_some() && Selector(other.get_ref()).covers(name));
-        let why = match (&machines.module, wider) {
-            _ if !Selector(name).is_prefix() && bad_name(name).is_some() => {
-                format!("{name:?} cannot be the name of a machine")
-            }
-            (Some(_), Some((wider, _))) => format!("{name} has the module of {wider}, and cannot have another one"),
-            (None, None) => format!("{name} needs a module: add module = \"FOLDER\""),
-            _ if machines.quota.is_some() && !Selector(name).is_prefix() => {
-                "`quota` is for a prefix, whose machines writes create".to_owned()
-            }
-            _ if machines.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) => {
-                "a machine has 1, 3 or 5 replicas".to_owned()
-            }
-            _ => return Ok(()),
+        let is_prefix = Selector(name).is_prefix();
+        let why = if !is_prefix && bad_name(name).is_some() {
+            format!("{name:?} cannot be the name of a machine")
+        } else if machines.module.is_some()
+            && let Some((wider, _)) = wider
+        {
+            format!("{name} has the module of {wider}, and cannot have another one")
+        } else if machines.module.is_none() && wider.is_none() {
+            format!("{name} needs a module: add module = \"FOLDER\"")
+        } else if machines.quota.is_some() && !is_prefix {
+            "`quota` is for a prefix, whose machines writes create".to_owned()
+        } else if machines.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) {
+            "a machine has 1, 3 or 5 replicas".to_owned()
+        } else {
+            return Ok(());
         };
         Err(self.error(key.span(), why))
     }
@@ -111,7 +118,7 @@ impl ProjectFile {
         machines.settings.iter().map(setting).collect()
     }
 
-    /// Their limits; `None` if the file sets none.
+    /// The limits of machines; `None` if the file sets none.
     pub(super) fn limits(&self, machines: &Machines) -> Result<Option<v1::Limits>, FileError> {
         let mut limits: Option<v1::Limits> = None;
         for (name, value) in &machines.limits {
@@ -121,7 +128,7 @@ impl ProjectFile {
         Ok(limits)
     }
 
-    /// The grants with which they call other machines.
+    /// The grants with which machines call others. Each name in `calls` stands for the grant `write@NAME`.
     pub(super) fn grants(&self, machines: &Machines) -> Result<Vec<String>, FileError> {
         let of_call = |called: &Spanned<String>| {
             let advice = if called.get_ref().contains("://") { ". A server belongs into `destinations`" } else { "" };
@@ -207,7 +214,8 @@ impl ProjectFile {
         Ok(all)
     }
 
-    /// The routes. `method` finds the full name of a method, given the machines that have its module.
+    /// The routes. `method` resolves a method to its full name. It gets the name or the prefix of the machines that
+    /// have the module, and the method as the file writes it.
     ///
     /// # Errors
     ///
@@ -222,7 +230,7 @@ impl ProjectFile {
             .iter()
             .map(|(key, route)| self.at(key, self.route(key.get_ref(), route)))
             .collect::<Result<Vec<_>, _>>()?;
-        let wrong = |(place, why): (usize, String)| {
+        let route_error = |(place, why): (usize, String)| {
             let key = self.routes.keys().nth(place);
             self.error(
                 key.map(Spanned::span).unwrap_or_default(),
@@ -230,33 +238,42 @@ impl ProjectFile {
             )
         };
         for (place, route) in routes.iter_mut().enumerate() {
-            let fixed = route.machine.replace('{', "*");
-            let mut owners = self.machines.iter().filter(|(name, _)| Selector(name.get_ref()).covers(&fixed));
+            // `team/{id}` names machines of the prefix `team/*`, and with a star it can be compared like a prefix.
+            let pattern = route.machine.replace('{', "*");
+            let mut owners = self.machines.iter().filter(|(name, _)| Selector(name.get_ref()).covers(&pattern));
             let secret = route.signature.as_ref().map(|signature| signature.secret.as_str());
             let has = |secret: &str| {
                 owners.clone().any(|(_, machines)| machines.secrets.keys().any(|name| name.get_ref() == secret))
             };
             if let Some(secret) = secret.filter(|secret| owners.clone().count() > 0 && !has(secret)) {
-                return Err(wrong((place, format!("its machines have no secret {secret}: add it to their `secrets`"))));
+                return Err(route_error((
+                    place,
+                    format!("its machines have no secret {secret}: add it to their `secrets`"),
+                )));
             }
             if route.creates && owners.clone().all(|(_, machines)| machines.quota.unwrap_or(0) == 0) {
-                return Err(wrong((place, "it can create machines only if their prefix has a `quota`".to_owned())));
+                return Err(route_error((
+                    place,
+                    "it can create machines only if their prefix has a `quota`".to_owned(),
+                )));
             }
             if let Some((name, _)) = owners.find(|(_, machines)| machines.module.is_some()) {
-                route.method = method(name.get_ref(), &route.method).map_err(|why| wrong((place, why)))?;
+                route.method = method(name.get_ref(), &route.method).map_err(|why| route_error((place, why)))?;
             }
         }
-        route::checked(&routes, &names).map_err(wrong).map(|_| routes)
+        route::checked(&routes, &names).map_err(route_error).map(|_| routes)
     }
 
+    /// Converts the route with a key such as `POST /hooks/{team}`.
     fn route(&self, key: &str, route: &Route) -> Result<v1::Route, String> {
         let (http_method, path) = key
             .split_once(' ')
             .ok_or("write a route as [routes.\"METHOD /PATH\"], such as [routes.\"POST /hooks/{team}\"]")?;
-        let only = Some(self.machine_names())
-            .filter(|all| all.len() == 1)
-            .and_then(|mut all| all.pop())
-            .filter(|name| !Selector(name).is_prefix());
+        // A project with a single machine need not name it in its routes.
+        let only = match &self.machine_names()[..] {
+            [name] if !Selector(name).is_prefix() => Some(name.clone()),
+            _ => None,
+        };
         let machine =
             route.machine.clone().or(only).ok_or("the route needs `machine`, such as machine = \"team/{team}\"")?;
         if route.method.is_empty() {
@@ -268,6 +285,7 @@ impl ProjectFile {
             header: one.header.to_ascii_lowercase(),
         });
         let usual = signature.as_ref().map(Signature::new).transpose()?.map(|signature| signature.usual_id());
+        // Unless the route says where a request's id is, it is where the signature's scheme usually has it.
         let (id_header, id_field) = match (route.id_header.as_deref(), route.id_field.as_deref()) {
             (None, None) => usual.unwrap_or_default(),
             (header, field) => (header.unwrap_or_default(), field.unwrap_or_default()),

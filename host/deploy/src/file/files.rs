@@ -1,4 +1,5 @@
-//! Turns `[files]` into what hosts serve. Owns its defaults, and that `telegraft dev` takes no bucket of production.
+//! Converts `[files]` to the storage that hosts serve, with its defaults. `telegraft dev` uses a folder instead of
+//! production's bucket.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -40,6 +41,7 @@ impl ProjectFile {
         Ok(all)
     }
 
+    /// Checks `[files]`, and that the secret of its bucket exists and may be sent to the bucket's endpoint.
     pub(super) fn check_files(&self) -> Result<(), FileError> {
         let methods = self.upload_methods(|_, _| Ok("a.A/B".to_owned()))?;
         let Some((keys, storage)) = self.files.as_ref().zip(self.file_storage(&methods, self.is_for_dev)?) else {
@@ -65,7 +67,8 @@ impl ProjectFile {
         Err(self.error(keys.span(), why))
     }
 
-    /// Whether a deployment has a folder in place of the file's bucket.
+    /// Whether a deployment uses a folder instead of the file's bucket. `telegraft dev` does, unless its environment
+    /// names one.
     fn leaves_out_bucket(&self, for_dev: bool) -> bool {
         for_dev && !self.dev_has(&["files", "bucket"])
     }
@@ -88,16 +91,16 @@ impl ProjectFile {
     }
 
     fn storage_of(&self, keys: &Files, for_dev: bool) -> Result<FileStorage, FileError> {
-        let size = |given: &Option<Spanned<Value>>, usual: u64| {
-            let Some(given) = given else { return Ok(usual) };
+        let size = |given: &Option<Spanned<Value>>, default: u64| {
+            let Some(given) = given else { return Ok(default) };
             let bytes = match given.get_ref() {
                 Value::String(text) => parse_size(text),
                 other => parse_size(&other.to_string()),
             };
             bytes.map_err(|why| self.error(given.span(), format!("[files]: {why}")))
         };
-        let millis = |given: &Option<Spanned<String>>, usual: Duration| {
-            let time = given.as_ref().map_or(Ok(usual), |given| {
+        let millis = |given: &Option<Spanned<String>>, default: Duration| {
+            let time = given.as_ref().map_or(Ok(default), |given| {
                 (self.rules.duration)(given.get_ref())
                     .map_err(|why| self.error(given.span(), format!("[files]: {why}")))
             });

@@ -1,5 +1,6 @@
-//! What a deployment of a file submits. Owns that a manifest has no hidden value, and that `telegraft dev` takes no secret and
-//! no webhook of production unless its own environment says so.
+//! Converts a project's file to what a deployment submits. The manifest never contains a *hidden value*, which is the
+//! value of a secret, or the whole URL or the secret of a webhook: those travel separately. `telegraft dev` uses no
+//! secret and no webhook of production, unless `[environments.dev]` names it.
 
 use std::collections::BTreeMap;
 
@@ -30,9 +31,9 @@ pub struct Built {
 /// What a deployment submits.
 #[derive(Clone, Default)]
 pub struct Wanted {
-    /// Without what hosts fill in.
+    /// The manifest, without the hashes that hosts fill in.
     pub manifest: Manifest,
-    /// Those whose variables are not set are missing.
+    /// The hidden values. A value whose environment variable is not set is missing.
     pub values: Vec<HiddenValue>,
     /// What `telegraft dev` does not take from the file, for people.
     pub left_out: Vec<String>,
@@ -50,14 +51,16 @@ impl ProjectFile {
         for_dev: bool,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Wanted, FileError> {
-        let mut hider = Hider { file: self, for_dev, variable: &variable, values: Vec::new(), left_out: Vec::new() };
+        let mut collector =
+            Hider { file: self, for_dev, variable: &variable, values: Vec::new(), left_out: Vec::new() };
         let mut machines = Vec::new();
         for (selector, keys) in &self.machines {
             let selector = selector.get_ref();
             let used = keys.secrets.iter().filter(|(name, _)| !self.is_of_unused_bucket(name.get_ref(), for_dev));
-            let secrets = used.map(|(name, secret)| hider.secret(selector, name.get_ref(), secret));
+            let secrets = used.map(|(name, secret)| collector.secret(selector, name.get_ref(), secret));
             let secrets = secrets.collect::<Result<_, _>>()?;
-            let webhooks = keys.webhooks.iter().filter_map(|(name, one)| hider.webhook(selector, name.get_ref(), one));
+            let webhooks =
+                keys.webhooks.iter().filter_map(|(name, one)| collector.webhook(selector, name.get_ref(), one));
             machines.push(WantedMachines {
                 machines: selector.clone(),
                 module: built.modules.get(selector).cloned(),
@@ -74,9 +77,9 @@ impl ProjectFile {
         let roles =
             self.roles.iter().map(|(name, all)| WantedRole { name: name.get_ref().clone(), permissions: all.clone() });
         let files = self.file_storage(&built.upload_methods, for_dev)?;
-        let deployment = Deployment { sign_in: hider.sign_in(&mut machines)?, files, ..self.deployment(built)? };
+        let deployment = Deployment { sign_in: collector.sign_in(&mut machines)?, files, ..self.deployment(built)? };
         let manifest = Manifest { machines, roles: roles.collect(), deployment: Some(deployment) };
-        Ok(Wanted { manifest, values: hider.values, left_out: hider.left_out })
+        Ok(Wanted { manifest, values: collector.values, left_out: collector.left_out })
     }
 
     fn deployment(&self, built: Built) -> Result<Deployment, FileError> {
@@ -84,7 +87,8 @@ impl ProjectFile {
         let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
         if let Some(page) = &self.page {
             let Page { fallback, values, .. } = page.get_ref();
-            (deployment.page, deployment.fallback) = (built.page, fallback.clone().unwrap_or_default());
+            deployment.page = built.page;
+            deployment.fallback = fallback.clone().unwrap_or_default();
             deployment.headers = self.page_headers()?;
             deployment.values =
                 serde_json::to_string(values).map_err(|error| self.error(page.span(), error.to_string()))?;
@@ -102,7 +106,7 @@ impl ProjectFile {
     }
 }
 
-/// Parts secrets and webhooks into what a cluster shows and what it hides.
+/// Splits secrets and webhooks into the parts that go into the manifest, and their hidden values, which it collects.
 struct Hider<'a> {
     file: &'a ProjectFile,
     for_dev: bool,
@@ -115,9 +119,10 @@ impl Hider<'_> {
     fn secret(&mut self, machines: &str, name: &str, secret: &Secret) -> Result<WantedSecret, FileError> {
         let variable = secret.variable.as_deref().filter(|variable| {
             let otherwise = format!("does not read {variable} for the secret {name}");
-            self.takes([machines, "secrets", name, "variable"], &otherwise)
+            self.uses_key(machines, ["secrets", name, "variable"], &otherwise)
         });
-        let value = self.read(variable).or_else(|| secret.dev.clone().filter(|_| self.for_dev));
+        let fallback = if self.for_dev { secret.dev.clone() } else { None };
+        let value = self.read(variable).or(fallback);
         self.hide(Kind::Secret, machines, name, value);
         Ok(WantedSecret {
             name: name.to_owned(),
@@ -130,13 +135,13 @@ impl Hider<'_> {
     fn webhook(&mut self, machines: &str, name: &str, webhook: &Webhook) -> Option<WantedWebhook> {
         let url = place_of(&webhook.url);
         let otherwise = format!("leaves out the webhook {name} to {url}");
-        if !(self.file.rules.is_loopback)(&webhook.url) && !self.takes([machines, "webhooks", name, "url"], &otherwise)
-        {
+        let is_loopback = (self.file.rules.is_loopback)(&webhook.url);
+        if !is_loopback && !self.uses_key(machines, ["webhooks", name, "url"], &otherwise) {
             return None;
         }
         let variable = webhook.secret_variable.as_deref().filter(|variable| {
             let otherwise = format!("does not sign the webhook {name} with {variable}");
-            self.takes([machines, "webhooks", name, "secret_variable"], &otherwise)
+            self.uses_key(machines, ["webhooks", name, "secret_variable"], &otherwise)
         });
         self.hide(Kind::WebhookUrl, machines, name, Some(webhook.url.clone()));
         self.hide(Kind::WebhookSecret, machines, name, self.read(variable));
@@ -150,7 +155,8 @@ impl Hider<'_> {
         })
     }
 
-    /// The rules of sign-in. Adds the secrets of its clients to the `machines`, each bound to its issuer.
+    /// The rules of sign-in. Adds each provider's client secret to the first of the `machines`, bound to the provider's
+    /// issuer.
     fn sign_in(&mut self, machines: &mut [WantedMachines]) -> Result<Option<SignInRules>, FileError> {
         let file = self.file;
         let Some((mut rules, keys)) = file.sign_in_rules()?.zip(file.sign_in.as_ref()) else { return Ok(None) };
@@ -171,15 +177,19 @@ impl Hider<'_> {
         Ok(Some(rules))
     }
 
-    /// Whether a key counts that may be meant for production. If not, notes what `telegraft dev` does `otherwise`.
-    fn takes(&mut self, [machines, table, name, key]: [&str; 4], otherwise: &str) -> bool {
-        let takes = !self.for_dev || self.file.dev_has(&["machines", machines, table, name, key]);
-        if !takes {
+    /// Whether the deployment uses a key that may be meant for production. `path` is the key's path below `machines`.
+    /// `telegraft dev` uses such a key only if its own environment has it. If not, a note says what dev does
+    /// `otherwise`.
+    fn uses_key(&mut self, machines: &str, path: [&str; 3], otherwise: &str) -> bool {
+        let [table, name, key] = path;
+        let is_used = !self.for_dev || self.file.dev_has(&["machines", machines, table, name, key]);
+        if !is_used {
             self.left_out.push(format!("{machines}: dev {otherwise}, unless [environments.dev] has its `{key}`"));
         }
-        takes
+        is_used
     }
 
+    /// The trimmed value of an environment variable; `None` if it is not set or is empty.
     fn read(&self, variable: Option<&str>) -> Option<String> {
         (self.variable)(variable?).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }

@@ -1,4 +1,5 @@
-//! A project's `telegraft.toml` (docs/modules/projects.md), from its text to a manifest. Reads no file and no variable itself.
+//! A project's `telegraft.toml` (docs/modules/projects.md), from its text to a manifest. Reads no file and no variable
+//! itself.
 //!
 //! | file | owns |
 //! |---|---|
@@ -6,7 +7,7 @@
 //! | `project` | the environments, and the lines of errors |
 //! | `check` | the rules that need no cluster |
 //! | `sign_in` | `[sign_in]` as the rules that hosts serve |
-//! | `files` | the same of `[files]` |
+//! | `files` | `[files]` as the storage that hosts serve |
 //! | `warnings` | valid values that are probably mistakes |
 //! | `manifest` | what a deployment submits, and what `telegraft dev` leaves out of it |
 

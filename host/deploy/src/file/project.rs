@@ -1,4 +1,5 @@
-//! A parsed file. Owns that an environment's values replace the others, and that each error has its line.
+//! A parsed project file. The values of the chosen environment replace those of the top level, and each error has its
+//! line.
 
 use std::{
     ops::{Deref, Range},
@@ -84,11 +85,17 @@ impl ProjectFile {
         Ok(file)
     }
 
+    /// Parses the text, and returns the keys with the values of `environment` merged in.
     fn read(&self, environment: Option<&str>) -> Result<Keys, FileError> {
         let wrong = |error: toml::de::Error| self.error(error.span().unwrap_or_default(), error.message());
         let mut table = DeTable::parse(&self.text).map_err(|error| self.syntax_error(&error))?;
         let is_module = table.get_ref().contains_key("language");
-        self.rules.module_keys.iter().filter(|_| is_module).for_each(|key| drop(table.get_mut().remove(*key)));
+        // A module's own file is also a project, whose machine `main` runs that module.
+        if is_module {
+            for key in self.rules.module_keys {
+                table.get_mut().remove(*key);
+            }
+        }
         let environments = match table.get_mut().remove("environments").map(|all| (all.span(), all.into_inner())) {
             None => DeTable::new(),
             Some((_, DeValue::Table(all))) => all,
@@ -103,8 +110,10 @@ impl ProjectFile {
             }
             Ok(keys)
         };
-        let mut chosen = (keys_of(table.clone())?, environment.is_none_or(|name| name == DEV));
-        // All of them, so that a typo shows long before the deployment that needs it.
+        let top_level = keys_of(table.clone())?;
+        // The environment of `telegraft dev` need not be in the file.
+        let mut chosen = environment.is_none_or(|name| name == DEV).then_some(top_level);
+        // Parse every environment, so that a typo shows long before the deployment that needs it.
         for (name, values) in &environments {
             let mut merged = table.clone();
             match values.get_ref() {
@@ -117,19 +126,19 @@ impl ProjectFile {
             }
             let keys = keys_of(merged)?;
             if Some(&**name.get_ref()) == environment {
-                chosen = (keys, true);
+                chosen = Some(keys);
             }
         }
-        if let (_, false) = chosen {
+        chosen.ok_or_else(|| {
             let names: Vec<&str> = environments.keys().map(|name| &**name.get_ref()).collect();
             let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             let why = format!("{FILE_NAME} has no [environments.{}]: it has {known}", environment.unwrap_or_default());
-            return Err(FileError { place: None, why });
-        }
-        Ok(chosen.0)
+            FileError { place: None, why }
+        })
     }
 
-    /// Names a space in the line that TOML does not take for one. Text from a web page may have these, and no editor shows them.
+    /// The error for invalid TOML. If the line has a Unicode space, which TOML does not accept, the message names it:
+    /// text that is copied from a web page may have such spaces, and editors do not show them.
     fn syntax_error(&self, cause: &toml::de::Error) -> FileError {
         let error = self.error(cause.span().unwrap_or_default(), cause.message());
         let line = error.place.as_ref().and_then(|(_, number)| self.text.lines().nth(number - 1)).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Turns `[sign_in]` into the rules that hosts serve. Owns that its grants stay within the project.
+//! Converts `[sign_in]` to the rules that hosts serve. The grants of a login must stay within the project's machines.
 
 use telegraft_directory::Grant;
 use telegraft_proto::v1::{SignInProvider, SignInRules};
@@ -24,7 +24,8 @@ pub(crate) fn check_sign_in(rules: &SignInRules, machines: &[String]) -> Result<
 }
 
 impl ProjectFile {
-    /// The rules of sign-in, with all providers. A secret needs machines, so those of the clients go to the first ones.
+    /// The rules of sign-in, with all providers. Every secret belongs to some machines, so the providers' client
+    /// secrets are stored with the first entry of `[machines]`.
     pub(super) fn sign_in_rules(&self) -> Result<Option<SignInRules>, FileError> {
         let Some(keys) = &self.sign_in else { return Ok(None) };
         let machines = self.machine_names();

@@ -1,4 +1,5 @@
-//! Finds values that are valid, but probably not what their author means. Releases have accepted them, so they are no errors.
+//! Finds values that are valid, but probably not what their author means. Releases have accepted them, so they are no
+//! errors.
 
 use toml::{Spanned, Value};
 
@@ -90,7 +91,7 @@ fn has_stray_punctuation(address: &str) -> bool {
     address.contains([',', ';', ':', '<', '>', '(', ')', '"']) || address.ends_with('.')
 }
 
-/// The warning does not repeat the value, which may be a secret.
+/// A warning if the value of `key` looks like a secret instead of the name of a variable. It does not repeat the value.
 fn variable_warning(key: &str, variable: Option<&str>) -> Option<String> {
     let variable = variable?;
     let has = |is_of_kind: fn(&u8) -> bool| variable.as_bytes().iter().any(is_of_kind);

@@ -1,5 +1,5 @@
-//! The part of a plan for machines that a revision defers, or that earlier ones have not reached. Owns that such a machine ends
-//! with the settings, limits and replicas that it would have had without the deferral.
+//! The part of a plan for machines that a revision defers, or that earlier revisions have not reached. Such a machine
+//! must end up with the settings, limits and replicas that it would have had without the deferral.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ fn is_value_of(key: &str, machine: &str) -> bool {
 }
 
 impl<'a> Planner<'a> {
-    /// Plans the settings and limits of a named machine.
+    /// Plans the settings and limits of a machine that the file names. For a deferred machine, only records which of
+    /// them the project owns.
     pub(super) fn own_values(&mut self, entry: &'a WantedMachines) {
         let name = &*entry.machines;
         if !self.observed.deferred.contains(name) {
@@ -33,12 +34,12 @@ impl<'a> Planner<'a> {
         self.own("setting", name, entry.settings.iter().map(|one| &*one.name));
         let limits = LIMITS.iter().filter(|limit| entry.limits.is_some_and(|own| (limit.of)(&own) > 0));
         self.own("limit", name, limits.map(|limit| limit.name));
-        // What has left the file stays the project's until it has been removed from the machine.
+        // A value that has left the file remains the project's until it has been removed from the machine.
         self.owned.extend(self.before.owned.iter().filter(|key| is_value_of(key, name)).cloned());
     }
 
-    /// Gives a machine the settings, limits and replicas that it has missed. A rollback changes none of these by itself, but it
-    /// takes over what the revisions before it owe.
+    /// Gives a machine the settings, limits and replicas that it has missed while it was deferred. A rollback changes
+    /// none of these by itself, but it delivers those that the revisions before it still owe.
     pub(super) fn catch_up_values(&mut self, name: &'a str) {
         let missed = missed(self.revision.number, self.history, name);
         let has_missed_values = missed.iter().any(|one| one.kind() != Kind::Rollback);
@@ -54,7 +55,7 @@ impl<'a> Planner<'a> {
         self.is_catching_up = false;
     }
 
-    /// The keys that the project no longer owns when the machines have caught up.
+    /// The keys of `owned` that the project no longer owns once the machines in `caught_up` have caught up.
     pub(super) fn given_up_by_catching_up(&self) -> BTreeSet<String> {
         let of_these = self.before.owned.iter().filter(|key| self.caught_up.iter().any(|name| is_value_of(key, name)));
         of_these.filter(|key| !self.owned.contains(*key)).cloned().collect()

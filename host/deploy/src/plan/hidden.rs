@@ -1,5 +1,8 @@
-//! The part of a plan for secrets and webhooks, whose values a cluster shows only as hashes. Owns that neither is replaced, except
-//! for `telegraft dev`: an operator may have rotated the one, and the other has a position in the events.
+//! The part of a plan for secrets and webhooks. Their values are *hidden*: the cluster shows them only as keyed hashes.
+//!
+//! A deployment does not replace the value of an existing secret, because an operator may have rotated it. It does not
+//! replace an existing webhook either, because the webhook would lose its position in the events. `telegraft dev`
+//! replaces both. [`SecretAction`] lists all cases for a secret that exists.
 
 use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
@@ -20,6 +23,28 @@ use crate::{
     steps::{Change, Step},
 };
 
+/// What a plan does about a secret of the file that its machines can already use. They either have a secret of their
+/// *own* with that name, or *inherit* one from a wider prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SecretAction {
+    /// Set the value and the destinations for exactly these machines. If the value is not given, that is an obstacle.
+    Set,
+    /// Like `Set`, for machines that inherit the secret. But if an operator has removed their own secret, and the file
+    /// has not changed it since, they keep inheriting.
+    SetUnlessSpared,
+    /// Keep the value, and give the secret the file's destinations, unless an operator's destinations are spared.
+    ChangeDestinations,
+    /// Keep the secret, and object that the file has removed all of its destinations, which no step can do.
+    RefuseEmptyDestinations,
+    /// Keep the secret as it is.
+    Keep,
+}
+
+/// Whether a secret with the `actual` destinations satisfies the file. A file that lists none accepts any.
+fn destinations_match(wanted: &WantedSecret, actual: &[String]) -> bool {
+    wanted.destinations.is_empty() || same_items(actual, &wanted.destinations)
+}
+
 fn secret_in<'e>(entry: Option<&'e WantedMachines>, name: &str) -> Option<&'e WantedSecret> {
     entry?.secrets.iter().find(|one| one.name == name)
 }
@@ -28,12 +53,13 @@ fn webhook_in<'e>(entry: Option<&'e WantedMachines>, name: &str) -> Option<&'e W
     entry?.webhooks.iter().find(|one| one.name == name)
 }
 
-/// Whether the hashes of two URLs have the same key. Only then do they show an edit of the password or the query.
+/// Whether the hashes of two URLs were made with the same key. Only then do they reveal an edit of the password or the
+/// query.
 fn are_comparable(was: &WantedWebhook, is: &WantedWebhook) -> bool {
     was.url_hash.split_once(':').zip(is.url_hash.split_once(':')).is_some_and(|(was, is)| was.0 == is.0)
 }
 
-/// Whether earlier machines have a webhook, as far as the cluster can tell.
+/// Whether an earlier revision's entry has the `wanted` webhook in the same form, as far as the cluster can tell.
 fn has_webhook(machines: Option<&WantedMachines>, wanted: &WantedWebhook) -> bool {
     webhook_in(machines, &wanted.name).is_some_and(|was| {
         was.url == wanted.url
@@ -44,7 +70,7 @@ fn has_webhook(machines: Option<&WantedMachines>, wanted: &WantedWebhook) -> boo
     })
 }
 
-/// A URL's place, without the spellings that a cluster does not keep.
+/// A URL without password and query, with its origin in lowercase and without a default port, as the cluster stores it.
 fn normal_place(url: &str) -> String {
     let place = place_of(url);
     let (origin, path) = place.split_at(place.match_indices('/').nth(2).map_or(0, |(start, _)| start));
@@ -54,25 +80,30 @@ fn normal_place(url: &str) -> String {
 }
 
 impl Planner<'_> {
+    /// The hidden value that the request has given for a secret or a webhook, if any.
     fn given(&self, kind: Kind, machines: &str, name: &str) -> Option<String> {
         let found = self.values.iter().find(|one| one.kind() == kind && one.machines == machines && one.name == name);
         found.map(|one| one.value.clone())
     }
 
-    /// The value for a step. One that only shows drift needs none.
+    /// The hidden value to put into a step; `None` if it was not given. Steps that only show drift get an empty value.
     fn value(&self, kind: Kind, machines: &str, name: &str) -> Option<String> {
         self.given(kind, machines, name).or_else(|| (self.purpose == Purpose::Drift).then(String::new))
     }
 
-    /// Whether the cluster's value has another hash than the `wanted` one; `None` if one is unknown.
-    fn differs(&self, kind: Kind, machines: &str, name: &str, wanted: &str) -> Option<bool> {
-        let has = self.observed.hash(kind, machines, name);
-        (!has.is_empty() && !wanted.is_empty()).then(|| has != wanted)
+    /// Whether the cluster's hidden value has another hash than `wanted_hash`; `None` if either hash is unknown.
+    fn differs(&self, kind: Kind, machines: &str, name: &str, wanted_hash: &str) -> Option<bool> {
+        let actual_hash = self.observed.hash(kind, machines, name);
+        if actual_hash.is_empty() || wanted_hash.is_empty() { None } else { Some(actual_hash != wanted_hash) }
     }
 
-    /// Says that a value stays, or refuses the edit of its variable if that was to change it.
-    fn keep(&mut self, what: &str, differs: Option<bool>, is_edited: bool, command: &str) {
-        let (list, why) = match (differs, is_edited && self.judges_edits()) {
+    /// Tells the user that a hidden value stays in the cluster although the file may have another one.
+    ///
+    /// `differs` is as from [`Self::differs`]. `variable_changed` is whether the file names another variable for the
+    /// value than when it was last deployed. The author then expects the value to change, so a different value is an
+    /// obstacle. `command` is the command that changes the value.
+    fn report_kept_value(&mut self, what: &str, differs: Option<bool>, variable_changed: bool, command: &str) {
+        let (list, why) = match (differs, variable_changed && self.judges_edits()) {
             (Some(true), true) => (&mut self.plan.obstacles, "has another value than its new variable"),
             (Some(true), false) => (&mut self.plan.notes, "has another value in the cluster, and keeps it"),
             (None, true) => (&mut self.plan.notes, "keeps its value, whatever its variable has"),
@@ -81,11 +112,12 @@ impl Planner<'_> {
         list.push(format!("{what} {why}: change it with `telegraft {command}`"));
     }
 
+    /// Plans the secrets of one entry of the file. A secret that has left the file is never removed.
     pub(super) fn secrets(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         for wanted in &entry.secrets {
             match self.observed.secret(machines, &wanted.name) {
-                Some(found) => self.present_secret(machines, wanted, found),
+                Some(existing) => self.plan_existing_secret(machines, wanted, existing),
                 None if self.will_inherit(machines, wanted) || self.spares_secret(machines, wanted) => {}
                 None => self.set_secret(machines, wanted, "is missing"),
             }
@@ -101,7 +133,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a secret has no value of its own, and an earlier step sets it for a prefix.
+    /// Whether machines need no secret of their own: the file gives it no value, and an earlier step sets a secret with
+    /// this name and suitable destinations for a prefix that covers them.
     fn will_inherit(&self, machines: &str, WantedSecret { name, destinations, variable, .. }: &WantedSecret) -> bool {
         let nearest = self.plan.steps.iter().rev().find_map(|step| match &step.change {
             Change::Secret(new) if new.name == *name && Selector(&new.machines).covers(machines) => Some(new),
@@ -112,7 +145,8 @@ impl Planner<'_> {
             && nearest.is_some_and(|new| destinations.is_empty() || same_items(&new.destinations, destinations))
     }
 
-    /// Whether machines stay without a secret of their own, because the file has not changed it.
+    /// Whether machines stay without a secret of their own: an operator has removed it, and the file has not changed it
+    /// since.
     fn spares_secret(
         &mut self,
         machines: &str,
@@ -125,6 +159,8 @@ impl Planner<'_> {
         self.spares_removal(machines, &format!("secret {name}"), is_same)
     }
 
+    /// Adds the step that changes a secret's destinations, unless the ones that it `has` are an operator's and are
+    /// spared.
     fn secret_destinations(
         &mut self,
         machines: &str,
@@ -142,48 +178,122 @@ impl Planner<'_> {
         }
     }
 
-    fn present_secret(&mut self, machines: &str, wanted: &WantedSecret, found: &Secret) {
-        let WantedSecret { name, destinations, variable, value_hash } = wanted;
-        let is_own = found.machines == machines;
-        let was = secret_in(self.past.entry(machines), name);
-        // An earlier step may give the secret of a prefix other destinations.
-        let wider = secret_in(entry(self.revision, &found.machines), name).filter(|_| !is_own);
-        let has = wider.map(|wider| &wider.destinations).filter(|all| !all.is_empty()).unwrap_or(&found.destinations);
-        let fits = destinations.is_empty() || same_items(has, destinations);
-        let differs = self.differs(Kind::Secret, &found.machines, name, value_hash);
-        let may_differ = differs.unwrap_or(self.purpose == Purpose::Submission);
-        let is_given = self.given(Kind::Secret, machines, name).is_some();
-        let is_replaced = is_given && (wider.is_some() || (self.revision.for_dev && may_differ));
-        if is_replaced || !(fits || (is_own && ClusterFeature::Revisions.is_enabled_at(self.observed.level))) {
-            // A stored revision no longer has the values that it spares.
-            if !is_own && (is_given || self.purpose == Purpose::Progress) && self.spares_secret(machines, wanted) {
-                return self.plan.notes.push(format!(
-                    "{machines} uses the secret {name} of {}: for one of its own, see `telegraft secret set`",
-                    found.machines
-                ));
+    /// Plans a secret of the file for machines that already have the `existing` one, as their own or from a prefix.
+    fn plan_existing_secret(&mut self, machines: &str, wanted: &WantedSecret, existing: &Secret) {
+        let name = &wanted.name;
+        let action = if existing.machines == machines {
+            self.action_for_own_secret(machines, wanted, existing)
+        } else {
+            self.action_for_inherited_secret(machines, wanted, existing)
+        };
+        match action {
+            SecretAction::Set => self.set_secret(machines, wanted, "has other destinations"),
+            SecretAction::SetUnlessSpared => {
+                if self.spares_secret(machines, wanted) {
+                    self.plan.notes.push(format!(
+                        "{machines} uses the secret {name} of {}: for one of its own, see `telegraft secret set`",
+                        existing.machines
+                    ));
+                } else {
+                    self.set_secret(machines, wanted, "has other destinations");
+                }
             }
-            return self.set_secret(machines, wanted, "has other destinations");
+            SecretAction::ChangeDestinations => {
+                self.secret_destinations(machines, wanted, &existing.destinations);
+                self.report_kept_secret(machines, wanted, existing);
+            }
+            SecretAction::RefuseEmptyDestinations => {
+                let list = if self.revision.for_dev { &mut self.plan.notes } else { &mut self.plan.obstacles };
+                list.push(format!(
+                    "the secret {name} of {machines} cannot lose all its destinations: run `telegraft secret remove {name} \
+                     --machine '{machines}'` first"
+                ));
+                self.report_kept_secret(machines, wanted, existing);
+            }
+            SecretAction::Keep => self.report_kept_secret(machines, wanted, existing),
         }
-        let what = format!("the secret {name} of {machines}");
-        let failed = self.past.failed.iter().filter_map(|failed| secret_in(entry(failed, machines), name));
-        if !fits {
-            self.secret_destinations(machines, wanted, has);
-        } else if self.purpose == Purpose::Submission
-            && is_own
-            && destinations.is_empty()
-            && !has.is_empty()
-            && was.into_iter().chain(failed).any(|was| !was.destinations.is_empty())
-        {
-            let list = if self.revision.for_dev { &mut self.plan.notes } else { &mut self.plan.obstacles };
-            list.push(format!(
-                "{what} cannot lose all its destinations: run `telegraft secret remove {name} --machine '{machines}'` first"
-            ));
-        }
-        let is_edited = was.is_some_and(|was| was.variable != *variable);
-        self.keep(&what, differs, is_edited, &format!("secret set {name} --machine '{machines}' --file FILE"));
     }
 
-    /// Sets a secret. Without its value, the `trouble` that it has is an obstacle.
+    /// Decides about a secret that was set for exactly these machines.
+    fn action_for_own_secret(&self, machines: &str, wanted: &WantedSecret, existing: &Secret) -> SecretAction {
+        if self.dev_replaces_value(machines, wanted, existing) {
+            return SecretAction::Set;
+        }
+        if !destinations_match(wanted, &existing.destinations) {
+            // An older cluster can change a secret's destinations only by setting the whole secret again.
+            let can_keep_value = ClusterFeature::Revisions.is_enabled_at(self.observed.level);
+            return if can_keep_value { SecretAction::ChangeDestinations } else { SecretAction::Set };
+        }
+        // An empty list in the file normally accepts any destinations. But if the file has listed some before, its
+        // author means to take them away, and must learn that they stay.
+        let would_lose_destinations = wanted.destinations.is_empty()
+            && !existing.destinations.is_empty()
+            && self.file_had_destinations(machines, &wanted.name);
+        if self.purpose == Purpose::Submission && would_lose_destinations {
+            SecretAction::RefuseEmptyDestinations
+        } else {
+            SecretAction::Keep
+        }
+    }
+
+    /// Decides about a secret that these machines inherit from a wider prefix. The prefix's secret is never changed
+    /// here, because other machines use it too. The question is only whether these machines get a secret of their own.
+    fn action_for_inherited_secret(&self, machines: &str, wanted: &WantedSecret, inherited: &Secret) -> SecretAction {
+        let prefix_secret_in_file = secret_in(entry(self.revision, &inherited.machines), &wanted.name);
+        let inherited_destinations = match prefix_secret_in_file {
+            // An earlier step of this plan may give the prefix's secret the destinations that the file lists for it.
+            Some(in_file) if !in_file.destinations.is_empty() => &in_file.destinations,
+            _ => &inherited.destinations,
+        };
+        let is_value_given = self.given(Kind::Secret, machines, &wanted.name).is_some();
+        // The file has the secret both for the prefix and, with a value of their own, for these machines.
+        let overrides_prefix = is_value_given && prefix_secret_in_file.is_some();
+        let needs_own_secret = overrides_prefix
+            || self.dev_replaces_value(machines, wanted, inherited)
+            || !destinations_match(wanted, inherited_destinations);
+        if !needs_own_secret {
+            SecretAction::Keep
+        } else if is_value_given || self.purpose == Purpose::Progress {
+            // A stored revision no longer has the values of the secrets that it spares, so it is asked even without a
+            // value.
+            SecretAction::SetUnlessSpared
+        } else {
+            SecretAction::Set
+        }
+    }
+
+    /// Whether this is `telegraft dev`, and it has a value for the secret that may differ from the `existing` one. If
+    /// the hashes cannot be compared, only the first plan of a revision sets the value, so that later plans can become
+    /// empty.
+    fn dev_replaces_value(&self, machines: &str, wanted: &WantedSecret, existing: &Secret) -> bool {
+        let differs = self.differs(Kind::Secret, &existing.machines, &wanted.name, &wanted.value_hash);
+        let may_differ = differs.unwrap_or(self.purpose == Purpose::Submission);
+        self.revision.for_dev && may_differ && self.given(Kind::Secret, machines, &wanted.name).is_some()
+    }
+
+    /// Whether the last deployed revision, or one that has failed since, lists destinations for a secret.
+    fn file_had_destinations(&self, machines: &str, name: &str) -> bool {
+        let deployed = secret_in(self.past.entry(machines), name);
+        let failed = self.past.failed.iter().filter_map(|failed| secret_in(entry(failed, machines), name));
+        deployed.into_iter().chain(failed).any(|earlier| !earlier.destinations.is_empty())
+    }
+
+    /// Tells the user if the value of the `existing` secret, which stays, may not be the one that the file asks for.
+    fn report_kept_secret(&mut self, machines: &str, wanted: &WantedSecret, existing: &Secret) {
+        let WantedSecret { name, variable, value_hash, .. } = wanted;
+        let differs = self.differs(Kind::Secret, &existing.machines, name, value_hash);
+        let deployed = secret_in(self.past.entry(machines), name);
+        let variable_changed = deployed.is_some_and(|deployed| deployed.variable != *variable);
+        self.report_kept_value(
+            &format!("the secret {name} of {machines}"),
+            differs,
+            variable_changed,
+            &format!("secret set {name} --machine '{machines}' --file FILE"),
+        );
+    }
+
+    /// Adds the step that sets a secret. If its value is not given, adds an obstacle instead, in which `trouble` says
+    /// why the secret must be set.
     fn set_secret(&mut self, machines: &str, wanted: &WantedSecret, trouble: &str) {
         let WantedSecret { name, destinations, variable, .. } = wanted.clone();
         if let Some(value) = self.value(Kind::Secret, machines, &name) {
@@ -208,6 +318,7 @@ impl Planner<'_> {
         ));
     }
 
+    /// The advice on how to supply a value by this environment variable.
     fn setting_of(&self, variable: &str) -> String {
         match self.revision.origin {
             0 => format!("set the variable {variable}"),
@@ -215,35 +326,42 @@ impl Planner<'_> {
         }
     }
 
+    /// Plans the webhooks of one entry of the file, and removes the project's webhooks that have left it.
     pub(super) fn webhooks(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         let listed = &self.observed.webhooks;
         let mut given_up = self.own("webhook", machines, entry.webhooks.iter().map(|one| &*one.name));
         for wanted in &entry.webhooks {
             match listed.iter().find(|one| one.name == wanted.name) {
-                Some(found) => self.present_webhook(machines, wanted, found),
-                None => self.missing_webhook(machines, wanted),
+                Some(existing) => self.plan_existing_webhook(machines, wanted, existing),
+                None => self.plan_missing_webhook(machines, wanted),
             }
         }
-        // It may have moved to other machines.
+        // A webhook that has moved to another entry of the file has not left the project.
         given_up.retain(|name| self.entries.iter().flat_map(|entry| &entry.webhooks).all(|one| one.name != *name));
         self.removals
             .extend(listed.iter().filter(|one| one.machine == *machines && given_up.contains(&one.name)).map(removal));
     }
 
-    fn missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
+    /// Creates a webhook of the file that the cluster lacks, unless a restore or an operator has removed it.
+    fn plan_missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
         let name = &wanted.name;
-        let is_set_up = self.is_set_up(machines);
-        if is_set_up && self.may_be_lost(machines, wanted) {
-            // A refusal would hold up the fix that follows a restore.
+        if !self.is_set_up(machines) {
+            // The machines are new, or were dropped together with their webhooks.
+            return self.create_webhook(machines, wanted);
+        }
+        if self.may_be_lost(machines, wanted) {
+            // This is only a note, because an obstacle would hold up the fix that is deployed after a restore.
             self.plan.notes.push(format!(
                 "the webhook {name} of {machines} is missing and gets no events: the restore or an operator has removed it. {}",
                 restoring(self.revision.number)
             ));
             self.plan.spared.push(format!("{machines} webhook {name}"));
-        } else if !(is_set_up
-            && self.spares_removal(machines, &format!("webhook {name}"), |was| has_webhook(Some(was), wanted)))
-        {
+            return;
+        }
+        let stays_removed =
+            self.spares_removal(machines, &format!("webhook {name}"), |was| has_webhook(Some(was), wanted));
+        if !stays_removed {
             self.create_webhook(machines, wanted);
         } else if webhook_in(self.past.entry(machines), name).is_some_and(|was| !are_comparable(was, wanted)) {
             self.plan.notes.push(format!(
@@ -267,32 +385,38 @@ impl Planner<'_> {
         is_replaced || (self.past.always(lacks) && self.before.owned.contains(&format!("webhook {machines} {name}")))
     }
 
-    fn present_webhook(&mut self, machines: &str, wanted: &WantedWebhook, found: &Webhook) {
+    /// Plans a webhook of the file whose name the `existing` one has.
+    fn plan_existing_webhook(&mut self, machines: &str, wanted: &WantedWebhook, existing: &Webhook) {
         let WantedWebhook { name, url, topics, prefixes, secret_variable, url_hash, secret_hash } = wanted;
-        let has_moved = self.differs(Kind::WebhookUrl, machines, name, url_hash);
-        let differs = self.differs(Kind::WebhookSecret, machines, name, secret_hash);
-        let is_other = has_moved.unwrap_or_else(|| normal_place(&found.url) != normal_place(url))
-            || found.machine != machines
-            || !same_items(&found.topics, topics)
-            || !same_items(&found.prefixes, prefixes)
-            || found.signed == secret_variable.is_empty()
-            || (self.revision.for_dev && differs == Some(true));
-        if !is_other {
-            if has_moved.is_none() {
+        let url_hash_differs = self.differs(Kind::WebhookUrl, machines, name, url_hash);
+        let secret_differs = self.differs(Kind::WebhookSecret, machines, name, secret_hash);
+        // Without hashes, only the visible part of the URL can be compared.
+        let url_differs = url_hash_differs.unwrap_or_else(|| normal_place(&existing.url) != normal_place(url));
+        let wants_signature = !secret_variable.is_empty();
+        let has_same_form = !url_differs
+            && existing.machine == machines
+            && same_items(&existing.topics, topics)
+            && same_items(&existing.prefixes, prefixes)
+            && existing.signed == wants_signature;
+        let dev_replaces_secret = self.revision.for_dev && secret_differs == Some(true);
+        if has_same_form && !dev_replaces_secret {
+            if url_hash_differs.is_none() {
                 self.plan.notes.push(format!(
                     "the webhook {name} keeps any password and query of its URL: the cluster cannot compare them"
                 ));
             }
-            let mut was = self.past.entry(machines).into_iter().flat_map(|was| &was.webhooks);
-            let is_edited = was.any(|was| was.name == *name && was.secret_variable != *secret_variable);
-            self.keep(
+            let mut deployed = self.past.entry(machines).into_iter().flat_map(|was| &was.webhooks);
+            let variable_changed = deployed.any(|was| was.name == *name && was.secret_variable != *secret_variable);
+            self.report_kept_value(
                 &format!("the secret of the webhook {name}"),
-                differs,
-                is_edited,
+                secret_differs,
+                variable_changed,
                 &format!("webhook update {name} --secret-file FILE"),
             );
         } else if self.revision.for_dev || self.purpose == Purpose::Drift {
-            self.plan.steps.push(removal(found));
+            // Replacing a webhook loses its position. `telegraft dev` accepts that, and the steps of drift are only
+            // shown.
+            self.plan.steps.push(removal(existing));
             self.create_webhook(machines, wanted);
         } else {
             self.plan.obstacles.push(format!(
@@ -301,6 +425,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Adds the step that creates a webhook, or an obstacle if its whole URL or its secret is not given.
     fn create_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
         let WantedWebhook { name, url: place, topics, prefixes, secret_variable, .. } = wanted.clone();
         let secret = if secret_variable.is_empty() {

@@ -1,11 +1,12 @@
-//! Compares a revision with the cluster. Owns the order of the steps: what a module needs and what receives its output comes
-//! before it, the routes and the page after it, and removals last.
+//! Compares a revision with the cluster, and lists the steps that remove the differences. This file fixes their order:
+//! first what a module needs and what receives its output, then the modules, then the routes and the page, and removals
+//! last.
 //!
-//! | file | owns |
+//! | file | what it plans |
 //! |---|---|
-//! | `planner` | a plan that is being made: what the project owns, and what it spares |
+//! | `planner` | the state of a plan that is being made: what the project owns, and what it spares |
 //! | `rules` | roles, destinations, grants and settings |
-//! | `hidden` | secrets and webhooks |
+//! | `hidden_values` | secrets and webhooks |
 //! | `machines` | machines, templates, limits and replicas |
 //! | `modules` | activations, rollouts, and their dry runs |
 //! | `deferrals` | the machines that a revision leaves for later, and those that have missed earlier ones |
@@ -35,7 +36,7 @@ use crate::{
     steps::{Change, Step},
 };
 
-/// What is left to do for a revision that is stored. `values` are those of [`Derived`](crate::Derived).
+/// What is left to do for a revision that is stored. `values` are the hidden values of [`Derived`](crate::Derived).
 #[must_use]
 pub fn plan(revision: &Revision, history: &[Revision], observed: &Observed, values: &[HiddenValue]) -> Plan {
     make(Planner::new(Purpose::Progress, revision, history, observed, values))
@@ -47,8 +48,8 @@ pub fn drift(revision: &Revision, history: &[Revision], observed: &Observed) -> 
     make(Planner::new(Purpose::Drift, revision, history, observed, &[]))
 }
 
-/// What is left to do for a `machine` that a revision has deferred. `observed` needs only that machine. If it has been dropped,
-/// nothing is left.
+/// What is left to do for a `machine` that a revision has deferred. `observed` needs only that machine. If it has been
+/// dropped, nothing is left.
 #[must_use]
 pub fn catch_up(revision: &Revision, history: &[Revision], observed: &Observed, machine: &str) -> Plan {
     let mut planner = Planner::new(Purpose::CatchUp, revision, history, observed, &[]);
@@ -77,10 +78,14 @@ pub(crate) fn first_plan(
     make(Planner::new(Purpose::Submission, revision, history, observed, values))
 }
 
+/// Runs all parts of the planner, in the order of their steps.
 fn make(mut planner: Planner<'_>) -> Plan {
     let revision = planner.revision;
+    // A rollback changes only modules, routes and the page, and a recorded revision knows nothing else. Drift compares
+    // everything that the revision knows, even for a rollback.
     let sets_all = is_whole(revision) && revision.kind() != Kind::Rollback;
-    if sets_all || (planner.purpose == Purpose::Drift && is_whole(revision)) {
+    let compares_all = planner.purpose == Purpose::Drift && is_whole(revision);
+    if sets_all || compares_all {
         planner.roles();
         planner.sign_in_roles();
         for entry in planner.entries.clone() {
@@ -96,7 +101,9 @@ fn make(mut planner: Planner<'_>) -> Plan {
             }
             planner.within_machines(&entry.machines, |planner| planner.replicas(entry));
         }
-        planner.entries.clone().into_iter().for_each(|entry| planner.webhooks(entry));
+        for entry in planner.entries.clone() {
+            planner.webhooks(entry);
+        }
     } else {
         let observed = planner.observed;
         observed.machines.keys().for_each(|name| planner.catch_up_values(name));
@@ -106,7 +113,9 @@ fn make(mut planner: Planner<'_>) -> Plan {
     publish(planner, sets_all)
 }
 
-/// Ends a plan with the project's record and the removals.
+/// Ends a plan with the step that publishes the deployment, and then the removals. Also computes the project's records
+/// before and after the steps. `sets_all` is whether the revision sets settings, secrets and the like, and so decides
+/// what the project owns from now on.
 fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
     let given_up = planner.given_up_by_catching_up();
     let Planner { revision, observed, before, owned, removals, mut plan, .. } = planner;
@@ -118,26 +127,20 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
         Project { machines: union(&before.machines, &names), owned: union(&before.owned, &owned), ..before.clone() };
     plan.record = Project { current: deployment(revision).cloned(), ..plan.claim.clone() };
     plan.obstacles.extend(observed.projects.iter().find_map(|other| project_conflict(&plan.record, other)));
-    if !ClusterFeature::PageHeaders.is_enabled_at(observed.level)
-        && deployment(revision).is_some_and(|new| !new.headers.is_empty())
-    {
-        let level = ClusterFeature::PageHeaders.level();
-        plan.obstacles.push(format!("a page's `headers` need feature level {level}: upgrade all hosts first"));
-    }
-    if !ClusterFeature::Logins.is_enabled_at(observed.level)
-        && deployment(revision).is_some_and(|new| new.sign_in.is_some())
-    {
-        let level = ClusterFeature::Logins.level();
-        plan.obstacles.push(format!("sign-in needs feature level {level}: upgrade all hosts first"));
-    }
-    if !ClusterFeature::Files.is_enabled_at(observed.level)
-        && deployment(revision).is_some_and(|new| new.files.is_some())
-    {
-        let level = ClusterFeature::Files.level();
-        plan.obstacles.push(format!("files need feature level {level}: upgrade all hosts first"));
+    if let Some(new) = deployment(revision) {
+        for (is_used, feature, subject) in [
+            (!new.headers.is_empty(), ClusterFeature::PageHeaders, "a page's `headers` need"),
+            (new.sign_in.is_some(), ClusterFeature::Logins, "sign-in needs"),
+            (new.files.is_some(), ClusterFeature::Files, "files need"),
+        ] {
+            if is_used && !feature.is_enabled_at(observed.level) {
+                plan.obstacles.push(format!("{subject} feature level {}: upgrade all hosts first", feature.level()));
+            }
+        }
     }
     if plan.record.current != before.current {
-        plan.record.previous = before.current.clone().filter(|_| revision.kind() != Kind::Rollback);
+        // A rollback cannot itself be rolled back.
+        plan.record.previous = if revision.kind() == Kind::Rollback { None } else { before.current.clone() };
         let [was, is] = [&before, &plan.record].map(|project| project.current.clone().unwrap_or_default());
         let details = served(&was, &is);
         let text = if details.is_empty() { "record the deployment" } else { "serve the deployment" };
@@ -147,9 +150,11 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
     plan.steps.extend(removals);
     plan.record.owned.retain(|key| !given_up.contains(key));
     if sets_all {
-        let left = before.machines.iter().filter(|name| !names.contains(name));
-        plan.notes.extend(left.map(|name| format!("{name} is no longer in the project, and stays as it is")));
-        (plan.record.machines, plan.record.owned) = (names, owned);
+        let dropped_from_file = before.machines.iter().filter(|name| !names.contains(name));
+        plan.notes
+            .extend(dropped_from_file.map(|name| format!("{name} is no longer in the project, and stays as it is")));
+        plan.record.machines = names;
+        plan.record.owned = owned;
     }
     plan
 }

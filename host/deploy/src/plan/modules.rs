@@ -1,5 +1,5 @@
-//! The part of a plan for modules. Owns that each machine and each template gets exactly the revision's digest, whatever it has, and
-//! that machines get theirs before those that call them.
+//! The part of a plan for modules. Each machine and each template gets exactly the revision's digest, whatever it has
+//! now. Machines get their modules before the machines that call them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,49 +26,46 @@ fn digest_of(module: Option<&ModuleInfo>) -> &str {
     module.map_or("", |module| &module.digest)
 }
 
+/// Whether a rollout gives a prefix the module that `modules` want for it.
 fn leads_to(rollout: &Rollout, modules: &[DeployedModule]) -> bool {
     !rollout.rolls_back && modules.iter().any(|one| one.machines == rollout.machines && one.digest == rollout.digest)
 }
 
-/// Orders the places of a list so that each comes after those that it `needs`, as far as cycles allow.
+/// Sorts the positions of a list topologically: position `n` comes after those in `needs[n]`, as far as cycles allow.
 fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
     let mut order = Vec::new();
     let mut seen = BTreeSet::new();
-    let mut open: Vec<_> = (0..needs.len()).rev().map(|place| (place, false)).collect();
-    while let Some((place, is_ready)) = open.pop() {
+    // A depth-first search. A position is pushed twice: first to visit its needs, and then, as ready, to be emitted
+    // after them.
+    let mut stack: Vec<_> = (0..needs.len()).rev().map(|position| (position, false)).collect();
+    while let Some((position, is_ready)) = stack.pop() {
         if is_ready {
-            order.push(place);
-        } else if seen.insert(place) {
-            open.push((place, true));
-            open.extend(needs[place].iter().rev().map(|needed| (*needed, false)));
+            order.push(position);
+        } else if seen.insert(position) {
+            stack.push((position, true));
+            stack.extend(needs[position].iter().rev().map(|needed| (*needed, false)));
         }
     }
     order
 }
 
 impl<'a> Planner<'a> {
+    /// Whether the revision goes back to earlier modules, so that their activations may run downgrades.
     fn returns(&self) -> bool {
         matches!(self.revision.kind(), Kind::Rollback | Kind::Return)
     }
 
+    /// Plans the modules of all machines and templates.
     pub(super) fn modules(&mut self) {
-        let joined = self.rollouts();
-        let is_running = |machines| self.observed.covered(machines).any(|(_, machine)| machine.module.is_some());
-        let mut all: Vec<_> = modules_of(self.revision).iter().map(|one| (is_running(&one.machines), one)).collect();
-        all.sort_by_key(|(is_running, _)| *is_running);
-        let called: Vec<_> = all.iter().map(|(_, module)| self.called_by(&module.machines)).collect();
-        let calls = |from: usize, to: usize| called[from].iter().any(|one| one.overlaps(&all[to].1.machines));
-        // Of two that call each other, a new one goes first: the other one can already answer.
-        let waits = |from: usize, to: usize| calls(from, to) && (all[from].0 || !calls(to, from));
-        let needs: Vec<_> =
-            (0..all.len()).map(|from| Vec::from_iter((0..all.len()).filter(|to| waits(from, *to)))).collect();
-        for module in ordered(&needs).into_iter().map(|place| all[place].1) {
+        let joined_rollouts = self.rollouts();
+        for module in self.modules_in_order() {
             self.repeat_missed_downgrades(&module.machines, module);
             if Selector(&module.machines).is_prefix() {
-                self.roll_out(module, joined.contains(&&*module.machines));
+                self.roll_out(module, joined_rollouts.contains(&&*module.machines));
             } else {
                 self.activate(&module.machines, module);
             }
+            // These templates now have the new module, so their quotas may rise.
             self.plan
                 .steps
                 .extend(self.openings.extract_if(.., |step| Selector(&module.machines).covers(&step.target)));
@@ -76,12 +73,32 @@ impl<'a> Planner<'a> {
         self.plan.steps.append(&mut self.openings);
     }
 
+    /// The revision's modules in the order of their steps: machines come before those that call them, and otherwise new
+    /// machines come before running ones.
+    fn modules_in_order(&self) -> Vec<&'a DeployedModule> {
+        let is_running = |module: &DeployedModule| {
+            self.observed.covered(&module.machines).any(|(_, machine)| machine.module.is_some())
+        };
+        let mut modules: Vec<_> = modules_of(self.revision).iter().map(|module| (is_running(module), module)).collect();
+        modules.sort_by_key(|(is_running, _)| *is_running);
+        let (running, modules): (Vec<bool>, Vec<&'a DeployedModule>) = modules.into_iter().unzip();
+        let callees: Vec<_> = modules.iter().map(|module| self.called_by(&module.machines)).collect();
+        let calls = |from: usize, to: usize| callees[from].iter().any(|one| one.overlaps(&modules[to].machines));
+        // If two call each other, a new one goes first, because the running one can already answer its calls.
+        let waits_for = |from: usize, to: usize| calls(from, to) && (running[from] || !calls(to, from));
+        let positions = || 0..modules.len();
+        let needs: Vec<Vec<usize>> =
+            positions().map(|from| positions().filter(|to| waits_for(from, *to)).collect()).collect();
+        ordered(&needs).into_iter().map(|position| modules[position]).collect()
+    }
+
+    /// The names and prefixes that some machines may call, according to their grants in the file.
     fn called_by(&self, machines: &str) -> Vec<Selector<'a>> {
         let own = self.entries.iter().copied().filter(|entry| Selector(machines).covers(&entry.machines));
         own.flat_map(|entry| &entry.grants).map(|grant| Selector(Grant::of(grant).machines.unwrap_or("*"))).collect()
     }
 
-    /// Whether a rollout is from one of the failed revisions just before this one.
+    /// Whether a rollout is left over from one of the failed revisions just before this one.
     fn is_left(&self, rollout: &Rollout) -> bool {
         let earlier = self.history.iter().filter(|one| one.number < self.revision.number);
         earlier.take_while(|one| state(one) == revision_progress::State::Failed).any(|one| {
@@ -90,8 +107,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether a step of such a rollout may still give a machine of a prefix another module. Canceling does not wait for steps, but
-    /// a machine refuses them once a later rollout has reached it.
+    /// Whether a step of a leftover rollout may still give a machine of a prefix another module. Canceling a rollout
+    /// does not wait for its steps, but a machine refuses them once a later rollout has reached it.
     fn may_get_late_step(&self, machines: &str) -> bool {
         let all = &self.observed.rollouts;
         let done = all.iter().filter(|one| one.state() == State::Done && Selector(&one.machines).covers(machines));
@@ -102,43 +119,45 @@ impl<'a> Planner<'a> {
             && later.any(|one| self.is_left(one) && !leads_to(one, modules_of(self.revision)))
     }
 
-    /// Deals with the open rollouts of the project's machines. Returns the prefixes of those that do what the revision wants.
+    /// Decides for each open rollout whether the plan cancels it, joins it, or is blocked by it. Returns the prefixes
+    /// of the joined rollouts, which already do what the revision wants.
     fn rollouts(&mut self) -> Vec<&'a str> {
         let wanted = modules_of(self.revision);
         let mut joined = Vec::new();
         for rollout @ Rollout { number, machines, .. } in &self.observed.rollouts {
-            let standing = match rollout.state() {
+            let state_name = match rollout.state() {
                 State::Running => "running",
                 State::Paused => "paused",
                 State::Stopped => "stopped",
                 _ => continue,
             };
             let is_in_the_way = wanted.iter().any(|one| Selector(&one.machines).overlaps(machines));
-            // Such a cluster does not know which deployment has failed.
-            let gives_way = !ClusterFeature::Revisions.is_enabled_at(self.observed.level)
+            // A cluster without revisions does not know which deployment has failed. So there, any stopped rollout to
+            // another module counts as left over.
+            let is_presumed_leftover = !ClusterFeature::Revisions.is_enabled_at(self.observed.level)
                 && rollout.state() == State::Stopped
                 && !leads_to(rollout, wanted)
                 && wanted.iter().any(|one| Selector(&one.machines).covers(machines));
-            if self.is_left(rollout) || gives_way {
+            // A new submission must not resume a rollout that an operator has paused.
+            let is_paused_before_submission = rollout.state() == State::Paused && self.purpose == Purpose::Submission;
+            if self.is_left(rollout) || is_presumed_leftover {
                 self.step(
                     machines,
-                    format!("cancel rollout {number}, which is {standing}"),
+                    format!("cancel rollout {number}, which is {state_name}"),
                     Change::CancelRollout(*number),
                 );
-            } else if leads_to(rollout, wanted)
-                && (rollout.state() != State::Paused || self.purpose != Purpose::Submission)
-            {
+            } else if leads_to(rollout, wanted) && !is_paused_before_submission {
                 joined.push(machines.as_str());
             } else if is_in_the_way {
                 self.plan.obstacles.push(format!(
-                    "rollout {number} for {machines} is {standing}: let it finish, or end it with `telegraft rollout cancel {number}`"
+                    "rollout {number} for {machines} is {state_name}: let it finish, or end it with `telegraft rollout cancel {number}`"
                 ));
             }
         }
         joined
     }
 
-    /// The text of the step that replaces the modules with some digests.
+    /// The text of the step that gives machines `module`. `from` has the digests of the modules that they have now.
     fn text<'d>(&self, verb: &str, module: &DeployedModule, from: impl IntoIterator<Item = &'d str>) -> String {
         let from: BTreeSet<_> = from.into_iter().filter(|one| !one.is_empty() && *one != module.digest).collect();
         let to = short(&module.digest);
@@ -152,8 +171,9 @@ impl<'a> Planner<'a> {
         format!("{verb} {} ({to})", printable(source.unwrap_or(&self.observed.project)))
     }
 
-    /// Has the machines of a name or a prefix run the downgrades of rollbacks that they have missed, before they get `module`.
-    /// That may have another migration with the number of one that a rollback has undone on all other machines.
+    /// Makes the machines of a name or a prefix run the downgrades of rollbacks that they have missed while they were
+    /// deferred, before they get `module`. The new module may reuse the number of a migration that such a rollback has
+    /// undone on all other machines.
     pub(super) fn repeat_missed_downgrades(&mut self, machines: &'a str, module: &DeployedModule) {
         let observed = self.observed;
         for (name, machine) in observed.covered(machines) {
@@ -165,6 +185,7 @@ impl<'a> Planner<'a> {
             }
             let Some(earlier) = self.missed_downgrade(name, active) else { continue };
             if earlier.digest == module.digest && self.returns() {
+                // The ordinary activation of `module` is that downgrade already.
                 continue;
             }
             let activation = ActivateModule {
@@ -188,11 +209,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The module with the lowest schema version to which a machine has missed a return from its `active` one.
+    /// The module to which a machine should have been downgraded from its `active` one, by a rollback or a return that
+    /// it has missed. If there are several, the one with the lowest schema version.
     fn missed_downgrade(&self, name: &str, active: &ModuleInfo) -> Option<&'a DeployedModule> {
         let has_active = |one: &&Revision| module_for(one, name).is_some_and(|module| module.digest == active.digest);
         let last_with_active = self.history.iter().find(has_active)?.number;
-        // A downgrade deletes data. After an operator has given the machine up, an ordinary deployment must not do that.
+        // A downgrade deletes data. Once an operator has canceled the revision that owed it, a deployment must not run
+        // it.
         let still_owed =
             missed(self.revision.number, self.history, name).into_iter().take_while(|one| !is_canceled(one));
         let returns = still_owed
@@ -205,6 +228,8 @@ impl<'a> Planner<'a> {
         lower.min_by_key(|(schema, _)| *schema).map(|(_, module)| module)
     }
 
+    /// Plans the activation of a module on one machine, with its dry run, unless the machine has that module or is
+    /// deferred.
     pub(super) fn activate(&mut self, name: &str, module: &DeployedModule) {
         if self.observed.deferred.contains(name) {
             return;
@@ -232,24 +257,30 @@ impl<'a> Planner<'a> {
         self.trial(name, name, module, vec![name.to_owned()], found);
     }
 
-    fn roll_out(&mut self, module: &'a DeployedModule, is_open: bool) {
+    /// Plans the module of a prefix: a rollout if one is needed, its dry runs, and the templates of longer prefixes.
+    /// `joins_open_rollout` is whether a rollout of this module is already open.
+    fn roll_out(&mut self, module: &'a DeployedModule, joins_open_rollout: bool) {
         let DeployedModule { machines, digest } = module;
         let observed = self.observed;
-        // Those that lack the module, by their entry and the module that they have.
+        // The machines that lack the module, grouped by their entry of the file and by the module that they have. The
+        // machines of a group are alike, so each group gets one trial, which is described by its first machine.
         let owners = self.owners(machines);
-        let mut behind = BTreeMap::<_, (&Machine, Vec<String>)>::new();
+        let mut outdated = BTreeMap::<_, (&Machine, Vec<String>)>::new();
         for (name, machine) in observed.covered(machines) {
-            let key = (owners.get(name).copied().unwrap_or(machines), digest_of(machine.module.as_ref()));
-            if key.1 != digest {
-                behind.entry(key).or_insert((machine, Vec::new())).1.push(name.to_owned());
+            let owner = owners.get(name).copied().unwrap_or(machines);
+            let active_digest = digest_of(machine.module.as_ref());
+            if active_digest != digest {
+                let (_, names) = outdated.entry((owner, active_digest)).or_insert((machine, Vec::new()));
+                names.push(name.to_owned());
             }
         }
         let created: Vec<&str> = self.created.iter().copied().filter(|name| Selector(machines).covers(name)).collect();
-        let of_template = digest_of(observed.template(machines).and_then(|template| template.module.as_ref()));
-        let is_new = self.template_limits.contains_key(&**machines) && of_template != digest;
-        let rolls_out = is_open || is_new || !behind.is_empty() || self.may_get_late_step(machines);
+        let template_digest = digest_of(observed.template(machines).and_then(|template| template.module.as_ref()));
+        let template_is_outdated = self.template_limits.contains_key(&**machines) && template_digest != digest;
+        let rolls_out =
+            joins_open_rollout || template_is_outdated || !outdated.is_empty() || self.may_get_late_step(machines);
         if rolls_out {
-            let text = self.text("roll out", module, behind.keys().map(|(_, has)| *has).chain([of_template]));
+            let text = self.text("roll out", module, outdated.keys().map(|(_, has)| *has).chain([template_digest]));
             let prefix = machines.clone();
             let digest = digest.clone();
             let returns = self.returns();
@@ -259,9 +290,10 @@ impl<'a> Planner<'a> {
                 Change::RollOut(StartRollout { machines: prefix, digest, returns, ..StartRollout::default() }),
             );
         }
-        // `telegraft dev` shows a failure of the next new machine soon enough.
-        let tries_future = is_new && (behind.is_empty() || !self.revision.for_dev);
-        for ((owner, _), (first, names)) in behind {
+        // The module is also tried on an empty machine, as the template would create it. `telegraft dev` skips that if
+        // it has other dry runs, because it shows a failure of the next new machine soon enough.
+        let tries_future_machine = template_is_outdated && (outdated.is_empty() || !self.revision.for_dev);
+        for ((owner, _), (first, names)) in outdated {
             self.trial(machines, owner, module, names, Some(first));
         }
         for name in &created {
@@ -271,29 +303,38 @@ impl<'a> Planner<'a> {
                 self.activate(name, module)
             }
         }
-        if tries_future {
+        if tries_future_machine {
             self.trial(machines, machines, module, vec![machines.clone()], None);
         }
-        // A rollout that has machines changes the templates of longer prefixes too.
-        if !rolls_out || (created.is_empty() && observed.covered(machines).next().is_none()) {
-            let longer = observed
-                .templates
-                .iter()
-                .filter(|one| one.machines != *machines && Selector(machines).covers(&one.machines));
-            for one in longer.filter(|one| one.module.as_ref().is_some_and(|has| has.digest != *digest)) {
-                let change =
-                    SetTemplate { machines: one.machines.clone(), module: digest.clone(), ..SetTemplate::default() };
-                self.step(
-                    &one.machines,
-                    format!("set the template: the module {}", short(digest)),
-                    Change::Template(change),
-                );
-            }
+        // A rollout that has machines changes the templates of longer prefixes by itself.
+        let has_machines = !created.is_empty() || observed.covered(machines).next().is_some();
+        if !(rolls_out && has_machines) {
+            self.plan_longer_templates(module);
         }
     }
 
-    /// Asks for dry runs for the step of a `target`, with what earlier steps set for the entry `owner`. Machines that do not exist
-    /// have no `first`.
+    /// Gives a prefix's module to the templates of longer prefixes that have another module of their own.
+    fn plan_longer_templates(&mut self, module: &DeployedModule) {
+        let DeployedModule { machines, digest } = module;
+        let observed = self.observed;
+        let longer = observed
+            .templates
+            .iter()
+            .filter(|one| one.machines != *machines && Selector(machines).covers(&one.machines));
+        for one in longer.filter(|one| one.module.as_ref().is_some_and(|has| has.digest != *digest)) {
+            let change =
+                SetTemplate { machines: one.machines.clone(), module: digest.clone(), ..SetTemplate::default() };
+            self.step(
+                &one.machines,
+                format!("set the template: the module {}", short(digest)),
+                Change::Template(change),
+            );
+        }
+    }
+
+    /// Adds a trial of `module` on `machines`, for the step whose target is `target`. The dry runs use the settings and
+    /// limits that earlier steps set for the file's entry `owner`. `first` is the first of the machines, or `None` if
+    /// they do not exist yet.
     fn trial(
         &mut self,
         target: &str,
@@ -313,7 +354,7 @@ impl<'a> Planner<'a> {
         let mut request =
             TryModule { digest, stored: true, empty, returns: self.returns() && !empty, ..TryModule::default() };
         for entry in self.covering(owner) {
-            // What a narrower entry has hides the change of a wider one.
+            // Entries come widest first. A value that a narrower entry has hides the change that a wider one makes.
             request.settings.retain(|name, _| entry.settings.iter().all(|own| own.name != *name));
             let set = self.set_settings.get(&*entry.machines).into_iter().flatten();
             request.settings.extend(set.map(|one| (one.name.clone(), one.value.clone())));
@@ -326,9 +367,9 @@ impl<'a> Planner<'a> {
             }
         }
         request.limits = Some(limits).filter(|limits| *limits != Limits::default());
-        let had: Vec<_> =
+        let project_machines: Vec<_> =
             self.before.machines.iter().map(|own| Selector(own)).filter(|own| own.overlaps(owner)).collect();
-        let is_foreign = !machines.iter().all(|name| had.iter().any(|own| own.covers(name)));
+        let is_foreign = !machines.iter().all(|name| project_machines.iter().any(|own| own.covers(name)));
         let target = target.to_owned();
         let has = first.cloned().unwrap_or_default();
         self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, has, is_foreign });

@@ -1,5 +1,9 @@
-//! A plan, and the state of its making. Owns that only what the project's file has had is removed, and that an operator's value
-//! stays while the file does not change its own.
+//! A plan, and the state of the planner that makes it. Two rules hold for all parts of a plan:
+//!
+//! - A project *owns* what its file has set, and a plan removes only what the project owns.
+//! - A plan *spares* a value that an operator has changed: the value stays until the file changes its own value for it.
+//!   For example, if the file says `greeting = "hi"` and an operator sets `"hello"`, further deployments keep `"hello"`
+//!   until the file's `greeting` is edited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,43 +22,49 @@ use crate::{
 /// What takes a cluster to a revision.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// In their order.
+    /// The steps, in their order.
     pub steps: Vec<Step>,
     /// What the deployment leaves alone, for people.
     pub notes: Vec<String>,
-    /// Why the steps must not be made.
+    /// Why the steps must not be carried out. If there is any obstacle, none of them is.
     pub obstacles: Vec<String>,
     /// The machines in which a migration was edited.
     pub edited: Vec<String>,
     /// The machines that are obstacles because they do not answer.
     pub unreachable: Vec<String>,
-    /// The names and prefixes whose number of replicas the revision changes. It is not done before they have these, which no
-    /// observation shows.
+    /// The names and prefixes whose number of replicas the revision changes. The revision is not done before they
+    /// really have these replicas, which no observation shows.
     pub resized: Vec<String>,
     /// The dry runs that are needed before the first change.
     pub trials: Vec<Trial>,
-    /// The project's record before the first step. It claims all that they may set.
+    /// The project's record before the first step. It claims all that the steps may set.
     pub claim: Project,
-    /// The record after the last one.
+    /// The project's record after the last step.
     pub record: Project,
-    /// As in the revision.
+    /// The values that stay as operators have set them, each as a text such as `shop setting greeting`. The revision
+    /// stores them.
     pub(crate) spared: Vec<String>,
 }
 
 impl Plan {
-    /// Adds the reports of the trials to their steps, or finds that they stop the deployment.
-    pub fn judge(&mut self, asked: &DeployProject) {
-        let advice = if asked.for_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
+    /// Evaluates the finished trials: each either becomes an obstacle, or adds its reports to its step.
+    pub fn judge(&mut self, request: &DeployProject) {
+        let advice =
+            if request.for_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
         for trial in std::mem::take(&mut self.trials) {
             let is_own = |step: &&mut Step| {
                 step.target == trial.target && matches!(step.change, Change::Activate(_) | Change::RollOut(_))
             };
-            if let Some(edit) = trial.edit().filter(|_| !asked.allow_edited_migrations) {
+            if !request.allow_edited_migrations
+                && let Some(edit) = trial.edit()
+            {
                 self.obstacles.push(edit + advice);
                 self.edited.extend(trial.machines);
             } else if let Some(obstacle) = trial.obstacle() {
                 self.obstacles.push(obstacle);
-            } else if let Some(breakage) = trial.breakage().filter(|_| asked.refuse_breaking_changes) {
+            } else if request.refuse_breaking_changes
+                && let Some(breakage) = trial.breakage()
+            {
                 self.obstacles.push(breakage + "\n  if no client needs these any more, add --allow-breaking-changes");
             } else if let Some(step) = self.steps.iter_mut().find(is_own) {
                 trial.describe(step);
@@ -75,13 +85,15 @@ impl Plan {
 /// What a plan is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// It decides what the revision spares, and which edits of the file are refused.
+    /// The first plan of a new revision. It decides which values the revision spares, and which edits of the file are
+    /// refused.
     Submission,
-    /// It keeps to these decisions: by now, the revision's own steps look like changes of operators.
+    /// A later plan of a stored revision. It follows the submission's decisions, because by now the revision's own
+    /// steps would look like changes by operators.
     Progress,
-    /// It spares nothing.
+    /// A comparison that is only shown. It spares nothing.
     Drift,
-    /// It is for one deferred machine, and makes the decisions and the dry runs that the submission could not.
+    /// The plan for one deferred machine. It makes the decisions and the dry runs that the submission could not.
     CatchUp,
 }
 
@@ -97,21 +109,25 @@ pub(super) struct Planner<'a> {
     pub entries: Vec<&'a WantedMachines>,
     /// The cluster's record of the project.
     pub before: Project,
-    /// As in the record.
+    /// What the project owns by this revision, as keys such as `setting shop greeting`.
     pub owned: BTreeSet<String>,
-    /// What the steps so far create and set, by name or prefix.
+    /// The machines that the steps so far create.
     pub created: BTreeSet<&'a str>,
+    /// The settings that the steps so far set, by name or prefix.
     pub set_settings: BTreeMap<&'a str, Vec<Setting>>,
+    /// The limits that the steps so far set, by name or prefix.
     pub set_limits: BTreeMap<&'a str, Limits>,
-    /// The limits of all templates after these steps.
+    /// All templates that exist after the steps so far, with the limits that they had before the plan.
     pub template_limits: BTreeMap<&'a str, Limits>,
-    /// The steps that let writes create machines, and wait for their module.
+    /// The steps that raise the quotas of templates. They wait until the templates have the revision's module.
     pub openings: Vec<Step>,
+    /// The steps that come last, after the deployment is published.
     pub removals: Vec<Step>,
-    /// The machines that get the settings and limits of revisions which they have missed. Whether the planner is at one of them.
+    /// The machines that get the settings and limits of revisions which they have missed.
     pub caught_up: Vec<&'a str>,
+    /// Whether the planner is working on such a machine right now.
     pub is_catching_up: bool,
-    /// The machines that first make up for a rollback which they have missed.
+    /// The machines that first run the downgrade of a rollback which they have missed.
     pub downgraded: BTreeSet<&'a str>,
     pub plan: Plan,
 }
@@ -123,7 +139,7 @@ pub(super) struct Differing<'d> {
     pub what: &'d str,
     /// The cluster's value, for people.
     pub has: &'d str,
-    /// Whether a new machine or template begins with that.
+    /// Whether a new machine or template begins with that value, so that no operator need have set it.
     pub is_initial: bool,
 }
 
@@ -166,7 +182,8 @@ impl<'a> Planner<'a> {
         self.plan.steps.push(Step::new(target, text, change));
     }
 
-    /// Plans what is stored in some machines themselves, for which only the revisions that have reached them count as deployed.
+    /// Runs `plan` for values that are stored in some machines themselves. While it runs, only the revisions that have
+    /// reached these machines count as deployed.
     pub fn within_machines(&mut self, machines: &str, plan: impl FnOnce(&mut Self)) {
         let own_past = Past::of_machines(self.revision.number, self.history, machines);
         let project_past = std::mem::replace(&mut self.past, own_past);
@@ -179,7 +196,7 @@ impl<'a> Planner<'a> {
         self.entries.iter().copied().filter(|entry| Selector(&entry.machines).covers(machines)).collect()
     }
 
-    /// The narrowest entry of each machine of a name or a prefix.
+    /// Maps each existing machine of a name or a prefix to the narrowest entry of the file that covers it.
     pub fn owners(&self, machines: &str) -> BTreeMap<&'a str, &'a str> {
         let observed = self.observed;
         let mut owners = BTreeMap::new();
@@ -189,7 +206,8 @@ impl<'a> Planner<'a> {
         owners
     }
 
-    /// Notes that the project owns these items of a kind for some machines. Returns those that it has owned before and no longer has.
+    /// Records that the project owns these items of a kind for some machines. Returns the items of that kind which it
+    /// owned before and no longer does, and which the caller should therefore remove.
     pub fn own<'i>(&mut self, kind: &str, machines: &str, items: impl IntoIterator<Item = &'i str>) -> Vec<String> {
         let start = format!("{kind} {machines} ");
         self.owned.extend(items.into_iter().map(|item| format!("{start}{item}")));
@@ -197,29 +215,33 @@ impl<'a> Planner<'a> {
         given_up.map(|key| key[start.len()..].to_owned()).collect()
     }
 
-    /// Whether this is the first plan for a file, outside of `telegraft dev`.
+    /// Whether this plan compares the file with its earlier versions, to spare values and to refuse edits. Only the
+    /// first plan of a newly deployed file does, and never under `telegraft dev`.
     pub fn judges_edits(&self) -> bool {
         self.purpose == Purpose::Submission && self.revision.kind() == Kind::Deployment && !self.revision.for_dev
     }
 
-    /// Whether the cluster's value stays. `is_same` says whether an earlier version of the file has the value of this one.
-    pub fn spares(&mut self, differing: &Differing<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
-        self.spares_in_file(differing, |was| entry(was, differing.machines).is_some_and(&is_same))
+    /// Whether the cluster's value stays although the file has another one. `is_same` says whether the entry of an
+    /// earlier revision has the same value as the file has now. A submission also records the decision in the plan,
+    /// with a note.
+    pub fn spares(&mut self, conflict: &Differing<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+        self.spares_in_file(conflict, |was| entry(was, conflict.machines).is_some_and(&is_same))
     }
 
-    /// Whether something that the cluster lacks stays removed.
+    /// Like [`Self::spares`], for something that the file has and the cluster lacks: whether it stays removed.
     pub fn spares_removal(&mut self, machines: &str, what: &str, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
         self.spares(&Differing { machines, what, has: "removed", is_initial: false }, is_same)
     }
 
-    /// Whether a template exists, or a machine has a module. Otherwise it may have lost its settings and webhooks by being dropped.
+    /// Whether a template exists, or a machine has a module or is deferred. If not, missing settings and webhooks are
+    /// no sign of an operator's removal: the machine is new, or has lost them by being dropped.
     pub fn is_set_up(&self, machines: &str) -> bool {
         self.observed.template(machines).is_some()
             || self.observed.deferred.contains(machines)
             || self.observed.machines.get(machines).is_some_and(|machine| machine.module.is_some())
     }
 
-    /// Whether the last deployed revision comes from a backup, and does not spare a value.
+    /// Whether the last deployed revision was restored from a backup, and does not already spare this value.
     pub fn follows_restore_of(&self, machines: &str, what: &str) -> bool {
         self.past
             .deployed
@@ -227,10 +249,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Like [`Self::spares`], for a value in any part of the file.
-    pub fn spares_in_file(&mut self, differing: &Differing<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
-        let Differing { machines, what, has, is_initial } = *differing;
+    pub fn spares_in_file(&mut self, conflict: &Differing<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
+        let Differing { machines, what, has, is_initial } = *conflict;
         let key = format!("{machines} {what}");
-        // No submission has seen this value, so none has decided about it.
+        // The machine was deferred, so no submission has seen this value or decided about it.
         if self.is_catching_up {
             let overwrites = self.revision.kind() == Kind::Return || self.revision.for_dev;
             return !overwrites && !is_initial && self.past.always(is_same);
@@ -238,7 +260,8 @@ impl<'a> Planner<'a> {
         if self.purpose == Purpose::Progress {
             return self.revision.spared.contains(&key);
         }
-        // A failed revision may have created the machine or the template, and got no further.
+        // An initial value need not be an operator's: a failed revision may have created the machine or the template,
+        // and stopped before it set the value.
         let is_unfinished = is_initial && self.past.failed.iter().any(|failed| !failed.spared.contains(&key));
         if !self.judges_edits() || is_unfinished || !self.past.always(is_same) {
             return false;

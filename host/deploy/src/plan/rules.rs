@@ -26,30 +26,31 @@ impl<'a> Planner<'a> {
         self.observed.access.iter().find(|entry| entry.kind() == kind && entry.name == name)
     }
 
+    /// Plans the custom roles. A role of another owner is never overwritten, and no role is ever removed.
     pub(super) fn roles(&mut self) {
         let wanted = roles(self.revision);
         let project = &self.observed.project;
         // A role that has left the file stays the project's, so that it can come back with other permissions.
-        let mut own = self.own("role", "*", []);
-        own.retain(|name| self.access(Kind::Role, name).is_some());
+        let mut owned_roles = self.own("role", "*", []);
+        owned_roles.retain(|name| self.access(Kind::Role, name).is_some());
         for WantedRole { name, permissions } in wanted {
-            let found = self.access(Kind::Role, name);
-            let has =
-                &found.map_or_else(|| "removed".to_owned(), |found| format!("[{}]", found.permissions.join(", ")));
+            let existing = self.access(Kind::Role, name);
+            let has = &existing
+                .map_or_else(|| "removed".to_owned(), |existing| format!("[{}]", existing.permissions.join(", ")));
             let what = &format!("role {name}");
-            let differing = Differing { machines: project, what, has, is_initial: false };
+            let conflict = Differing { machines: project, what, has, is_initial: false };
             let is_same = |was: &WantedRole| was.name == *name && same_items(&was.permissions, permissions);
-            if found.is_some_and(|found| same_items(&found.permissions, permissions))
-                || self.spares_in_file(&differing, |was| roles(was).iter().any(is_same))
+            if existing.is_some_and(|existing| same_items(&existing.permissions, permissions))
+                || self.spares_in_file(&conflict, |was| roles(was).iter().any(is_same))
             {
                 continue;
             }
-            match found {
-                Some(_) if !own.contains(name) => self.plan.obstacles.push(format!(
+            match existing {
+                Some(_) if !owned_roles.contains(name) => self.plan.obstacles.push(format!(
                     "the role {name} exists with other permissions, and is not the project's: choose another name"
                 )),
                 _ => {
-                    own.push(name.clone());
+                    owned_roles.push(name.clone());
                     let text = format!("set the role {name}: [{}]", permissions.join(", "));
                     let kind = Kind::Role.into();
                     let name = name.clone();
@@ -62,7 +63,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        self.own("role", "*", own.iter().map(String::as_str));
+        self.own("role", "*", owned_roles.iter().map(String::as_str));
         for WantedRole { name, .. } in self.past.deployed.map(roles).unwrap_or_default() {
             if wanted.iter().all(|role| role.name != *name) && self.access(Kind::Role, name).is_some() {
                 self.plan.notes.push(format!(
@@ -93,6 +94,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Plans the grants with which machines call others. Grants that the project does not own are left alone.
     pub(super) fn grants(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         let has = self.access(Kind::Machine, machines).map_or(&[][..], |found| &found.grants);
@@ -114,22 +116,24 @@ impl<'a> Planner<'a> {
             self.need_role(machines, role);
             added.push(grant.clone());
         }
-        let most = has.len() + added.len();
-        if most > GRANTS_MAX + removed.len() {
+        let peak_count = has.len() + added.len();
+        if peak_count > GRANTS_MAX + removed.len() {
             self.plan
                 .obstacles
                 .push(format!("{machines} would have more than {GRANTS_MAX} grants: use prefixes in them"));
         }
         if !removed.is_empty() {
             let text = format!("take back {}", removed.join(", "));
-            self.remove(most <= GRANTS_MAX, Step::new(machines, text, Change::Grants(Vec::new(), removed)));
+            let change = Change::Grants { add: Vec::new(), remove: removed };
+            self.remove(peak_count <= GRANTS_MAX, Step::new(machines, text, change));
         }
         if !added.is_empty() {
-            self.step(machines, format!("grant {}", added.join(", ")), Change::Grants(added, Vec::new()));
+            let text = format!("grant {}", added.join(", "));
+            self.step(machines, text, Change::Grants { add: added, remove: Vec::new() });
         }
     }
 
-    /// Checks the roles of the grants that sign-in gains. A misspelled one would lock all users out.
+    /// Checks that the roles of new sign-in grants exist. A misspelled role would lock all users out.
     pub(super) fn sign_in_roles(&mut self) {
         let Some(wanted) = deployment(self.revision).and_then(|new| new.sign_in.as_ref()) else { return };
         for grant in &wanted.grants {
@@ -155,7 +159,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Adds a removal. It comes last, unless its room is needed.
+    /// Adds a step that removes something. It comes last if the cluster `has_room` for the old and the new items
+    /// together, and otherwise now, before the step that adds.
     fn remove(&mut self, has_room: bool, step: Step) {
         if has_room { self.removals.push(step) } else { self.plan.steps.push(step) }
     }
@@ -182,7 +187,8 @@ impl<'a> Planner<'a> {
                 set.push(new.clone());
             }
         }
-        // Those of all prefixes share their room.
+        // Check the number and the size of the settings after the plan. For a prefix, those of wider prefixes count
+        // too.
         let wider = self.set_settings.iter().filter(|(other, _)| is_prefix && Selector(other).covers(machines));
         let all =
             wider.flat_map(|(_, set)| set).chain(listed.iter().filter(|one| is_prefix || is_own(one))).chain(&set);

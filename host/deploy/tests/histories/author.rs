@@ -190,11 +190,12 @@ impl File {
     }
 
     pub fn values(&self, is_live: bool) -> Values {
-        self.base.iter().chain(self.live.iter().filter(|_| is_live)).map(|(path, value)| (*path, *value)).collect()
+        let overrides = if is_live { Some(&self.live) } else { None };
+        self.base.iter().chain(overrides.into_iter().flatten()).map(|(path, value)| (*path, *value)).collect()
     }
 
-    /// Does what the command line does. A module's digest repeats its name, and a page's begins with `folder` and `build`. Each
-    /// variable has its own name as its value.
+    /// Does what the command line does. A module's digest repeats its name, and a page's begins with `folder` and
+    /// `build`. Each variable has its own name as its value.
     pub fn build(&self, is_live: bool) -> Result<(String, Wanted), FileError> {
         let line = |(path, value): (&&str, &&str)| format!("'{}' = {value}", path.replace('.', "'.'"));
         let [base, live] = [&self.base, &self.live].map(|all| Vec::from_iter(all.iter().map(line)).join("\n"));

@@ -37,25 +37,25 @@ fn set_limit(limits: &mut Limits, name: &str, value: &str) {
 }
 
 /// Adds a fact that the directory has, other than the template's.
-fn show_rule(seen: &mut Observed, key: &str, value: &str) {
+fn show_rule(observed: &mut Observed, key: &str, value: &str) {
     let (machines, kind, name) = parts(key);
     let machines = machines.to_owned();
     let name = name.to_owned();
-    let mut hash = |kind, value: &str| seen.hashes.insert((kind, machines.clone(), name.clone()), value.to_owned());
+    let mut hash = |kind, value: &str| observed.hashes.insert((kind, machines.clone(), name.clone()), value.to_owned());
     match kind {
         "role" => {
             let kind = access_entry::Kind::Role.into();
-            seen.access.push(AccessEntry { kind, name, permissions: list(value), ..AccessEntry::default() });
+            observed.access.push(AccessEntry { kind, name, permissions: list(value), ..AccessEntry::default() });
         }
         "grant" => {
-            let mut entry = seen.access.pop_if(|last| last.name == machines).unwrap_or_default();
+            let mut entry = observed.access.pop_if(|last| last.name == machines).unwrap_or_default();
             entry.grants.push(name);
-            seen.access.push(AccessEntry { kind: access_entry::Kind::Machine.into(), name: machines, ..entry });
+            observed.access.push(AccessEntry { kind: access_entry::Kind::Machine.into(), name: machines, ..entry });
         }
-        "destination" => seen.destinations.push(Destination { machines, pattern: name, networks: list(value) }),
+        "destination" => observed.destinations.push(Destination { machines, pattern: name, networks: list(value) }),
         "secret" => {
             hash(Hidden::Secret, hidden(value).0);
-            seen.secrets.push(Secret { machines, name, destinations: list(hidden(value).1), ..Secret::default() });
+            observed.secrets.push(Secret { machines, name, destinations: list(hidden(value).1), ..Secret::default() });
         }
         "webhook" => {
             let [secret, url, topics, prefixes] = Vec::from_iter(value.split('|'))[..] else { panic!("{value}") };
@@ -65,7 +65,7 @@ fn show_rule(seen: &mut Observed, key: &str, value: &str) {
             let topics = list(topics);
             let prefixes = list(prefixes);
             let signed = !secret.is_empty();
-            seen.webhooks.push(Webhook {
+            observed.webhooks.push(Webhook {
                 machine: machines,
                 name,
                 url,
@@ -82,7 +82,7 @@ fn show_rule(seen: &mut Observed, key: &str, value: &str) {
 impl Cluster {
     /// What the planner sees for a project with these names and prefixes.
     pub fn observe(&self, project: &str, entries: &[String]) -> Observed {
-        let mut seen = Observed {
+        let mut observed = Observed {
             project: project.into(),
             level: ClusterFeature::Revisions.level(),
             hosts: 5,
@@ -96,38 +96,41 @@ impl Cluster {
                 (PREFIX, "quota", _) => template.quota = value.parse().unwrap(),
                 (PREFIX, "limit", name) => set_limit(template.limits.get_or_insert_default(), name, value),
                 (of, "module", _) => {
-                    let machine = seen.machines.entry(of.into()).or_default();
-                    (machine.module, machine.downgrades) = (Some(module(value)), value == DOWNGRADES);
+                    let machine = observed.machines.entry(of.into()).or_default();
+                    machine.module = Some(module(value));
+                    machine.downgrades = value == DOWNGRADES;
                 }
-                (of, "replicas", _) => seen.machines.entry(of.into()).or_default().replicas = value.parse().unwrap(),
-                (of, "limit", name) => set_limit(seen.limits.entry(of.into()).or_default(), name, value),
+                (of, "replicas", _) => {
+                    observed.machines.entry(of.into()).or_default().replicas = value.parse().unwrap()
+                }
+                (of, "limit", name) => set_limit(observed.limits.entry(of.into()).or_default(), name, value),
                 (of, "setting", name) => {
                     let source = if of == PREFIX { of } else { "own" }.into();
-                    seen.settings.entry(of.into()).or_default().push(Setting {
+                    observed.settings.entry(of.into()).or_default().push(Setting {
                         name: name.into(),
                         value: value.clone(),
                         source,
                     });
                 }
-                _ => show_rule(&mut seen, key, value),
+                _ => show_rule(&mut observed, key, value),
             }
         }
-        LIMITS.iter().for_each(|limit| set_limit(&mut seen.default_limits, limit.name, DEFAULT_LIMIT));
-        seen.machines.retain(|name, _| entries.iter().any(|entry| covers(entry, name)));
-        seen.deferred = seen.machines.keys().filter(|name| self.deferred.contains(*name)).cloned().collect();
-        seen.machines.retain(|name, _| !self.deferred.contains(name));
-        seen.settings.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
-        seen.limits.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
-        seen.templates.extend(self.state.exists(PREFIX).then_some(template));
-        seen.projects.extend(self.record.clone());
-        seen.rollouts.extend(self.rollout.clone());
-        seen
+        LIMITS.iter().for_each(|limit| set_limit(&mut observed.default_limits, limit.name, DEFAULT_LIMIT));
+        observed.machines.retain(|name, _| entries.iter().any(|entry| covers(entry, name)));
+        observed.deferred = observed.machines.keys().filter(|name| self.deferred.contains(*name)).cloned().collect();
+        observed.machines.retain(|name, _| !self.deferred.contains(name));
+        observed.settings.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
+        observed.limits.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
+        observed.templates.extend(self.state.exists(PREFIX).then_some(template));
+        observed.projects.extend(self.record.clone());
+        observed.rollouts.extend(self.rollout.clone());
+        observed
     }
 
-    pub fn dry_run(&self, asked: &TryModule) -> DryRunReport {
-        assert!(asked.empty || self.state.exists(&asked.machine), "a dry run on the missing {}", asked.machine);
-        let ModuleInfo { digest, name, schema, .. } = module(&asked.digest[..2]);
-        let refused = if self.state.accepts(&asked.machine, &digest[..2], asked.returns) { "" } else { "it fails" };
+    pub fn dry_run(&self, request: &TryModule) -> DryRunReport {
+        assert!(request.empty || self.state.exists(&request.machine), "a dry run on the missing {}", request.machine);
+        let ModuleInfo { digest, name, schema, .. } = module(&request.digest[..2]);
+        let refused = if self.state.accepts(&request.machine, &digest[..2], request.returns) { "" } else { "it fails" };
         DryRunReport { digest, name, schema, refused: refused.into(), ..DryRunReport::default() }
     }
 
@@ -139,7 +142,7 @@ impl Cluster {
         };
         match change {
             Change::Role(role) => self.set(&format!("- role {}", role.name), role.permissions.join(",")),
-            Change::Grants(added, removed) => {
+            Change::Grants { add: added, remove: removed } => {
                 added.iter().for_each(|grant| put("grant", grant, Some("")));
                 removed.iter().for_each(|grant| put("grant", grant, None));
             }
@@ -168,17 +171,20 @@ impl Cluster {
                     self.set(&format!("{name} replicas"), count);
                 }
             }
-            Change::Activate(asked) => {
+            Change::Activate(request) => {
                 let active = self.state.get(&format!("{target} module")).map(module).unwrap_or_default();
                 // Only the activation after a missed downgrade cannot know its index.
-                assert!(asked.expected_index.is_none_or(|index| index == active.activated_index));
-                self.activate(&asked.machine, &asked.digest, asked.returns);
+                assert!(request.expected_index.is_none_or(|index| index == active.activated_index));
+                self.activate(&request.machine, &request.digest, request.returns);
             }
-            Change::RollOut(asked) => {
-                assert!(self.rollout.take().is_none_or(|open| open.digest == asked.digest), "another rollout is open");
+            Change::RollOut(request) => {
+                assert!(
+                    self.rollout.take().is_none_or(|open| open.digest == request.digest),
+                    "another rollout is open"
+                );
                 let mut reached = self.state.covered(target);
                 reached.retain(|name| !self.deferred.contains(name));
-                reached.iter().for_each(|name| self.activate(name, &asked.digest, asked.returns));
+                reached.iter().for_each(|name| self.activate(name, &request.digest, request.returns));
             }
             Change::CancelRollout(number) => assert_eq!(self.rollout.take().map(|open| open.number), Some(*number)),
             Change::Webhook(new) => {
@@ -197,14 +203,14 @@ impl Cluster {
 
     /// Fails a step. A rollout gets this number, and stops after every other machine. Returns whether it is one.
     pub fn fail(&mut self, step: &Step, number: u64) -> bool {
-        let Change::RollOut(asked) = &step.change else { return false };
+        let Change::RollOut(request) = &step.change else { return false };
         self.state
             .covered(PREFIX)
             .iter()
             .rev()
             .step_by(2)
-            .for_each(|name| self.activate(name, &asked.digest, asked.returns));
-        let digest = asked.digest.clone();
+            .for_each(|name| self.activate(name, &request.digest, request.returns));
+        let digest = request.digest.clone();
         let state = rollout::State::Stopped.into();
         self.rollout = Some(Rollout { number, machines: PREFIX.into(), digest, state, ..Rollout::default() });
         true
@@ -228,15 +234,15 @@ impl Cluster {
         }
     }
 
-    fn template(&mut self, asked: &SetTemplate) {
+    fn template(&mut self, request: &SetTemplate) {
         if !self.state.exists(PREFIX) {
             self.state.create(PREFIX, "3", false);
         }
-        self.limit(PREFIX, &asked.limits.unwrap_or_default());
-        asked.unset_limits.iter().for_each(|name| self.state.put(&format!("{PREFIX} limit {name}"), None, false));
-        asked.quota.iter().for_each(|quota| self.set("team/* quota", quota));
-        if asked.replicas > 0 {
-            self.set("team/* replicas", asked.replicas);
+        self.limit(PREFIX, &request.limits.unwrap_or_default());
+        request.unset_limits.iter().for_each(|name| self.state.put(&format!("{PREFIX} limit {name}"), None, false));
+        request.quota.iter().for_each(|quota| self.set("team/* quota", quota));
+        if request.replicas > 0 {
+            self.set("team/* replicas", request.replicas);
         }
     }
 

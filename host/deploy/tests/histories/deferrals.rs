@@ -1,5 +1,5 @@
-//! Histories in which machines are away: revisions defer them, supersede each other and are canceled. Whenever nothing is owed,
-//! each machine must have what the newest revision says, as if it had never been away.
+//! Histories in which machines are away: revisions defer them, supersede each other and are canceled. Whenever nothing
+//! is owed, each machine must have what the newest revision says, as if it had never been away.
 
 use std::collections::BTreeSet;
 
@@ -86,10 +86,10 @@ impl Shop {
     }
 
     /// Checks a request that defers the machines which are away. `None` if it has no target.
-    fn submit(&mut self, asked: DeployProject) -> Option<Derived> {
+    fn submit(&mut self, request: DeployProject) -> Option<Derived> {
         let defer = Vec::from_iter(self.away.iter().cloned());
-        let asked = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, defer, ..asked };
-        let drafted = draft(&asked, &self.stored).ok()?;
+        let request = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, defer, ..request };
+        let drafted = draft(&request, &self.stored).ok()?;
         self.log.push(format!(
             "{:?} {} of {}, without {:?}",
             drafted.kind(),

@@ -1,7 +1,8 @@
 //! A cluster's state as texts, which are easy to compare and to print.
 //!
-//! A key is `MACHINES KIND` or `MACHINES KIND NAME`, with `-` for no machines. A machine or a template exists if it has `replicas`.
-//! A secret is `VALUE|DESTINATIONS`, and a webhook `SECRET|URL|TOPICS|PREFIXES`. A module's digit is its schema version.
+//! A key is `MACHINES KIND` or `MACHINES KIND NAME`, with `-` for no machines. A machine or a template exists if it has
+//! `replicas`. A secret is `VALUE|DESTINATIONS`, and a webhook `SECRET|URL|TOPICS|PREFIXES`. A module's digit is its
+//! schema version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,7 @@ pub const BROKEN: &str = "e9";
 /// The only module with a downgrade.
 pub const DOWNGRADES: &str = "c2";
 
+/// Splits a key into its machines, its kind, and its name, which may be empty.
 pub fn parts(key: &str) -> (&str, &str, &str) {
     let (machines, rest) = key.split_once(' ').unwrap();
     let (kind, name) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -69,7 +71,8 @@ impl State {
 
     /// The limit of a new machine.
     pub fn initial(&self, machine: &str, limit: &str) -> String {
-        self.get(&format!("{PREFIX} limit {limit}")).filter(|_| covers(PREFIX, machine)).unwrap_or(DEFAULT_LIMIT).into()
+        let of_template = if covers(PREFIX, machine) { self.get(&format!("{PREFIX} limit {limit}")) } else { None };
+        of_template.unwrap_or(DEFAULT_LIMIT).into()
     }
 
     /// Creates the template, or a machine without a module.
@@ -86,7 +89,8 @@ impl State {
 
     /// Whether a machine can activate a module.
     pub fn accepts(&self, machine: &str, module: &str, returns: bool) -> bool {
-        let active = self.get(&format!("{machine} module")).filter(|_| machine != PREFIX);
+        // A template has no data, so it accepts any schema version.
+        let active = if machine == PREFIX { None } else { self.get(&format!("{machine} module")) };
         module != BROKEN && active.is_none_or(|active| active[1..] <= module[1..] || (returns && active == DOWNGRADES))
     }
 }

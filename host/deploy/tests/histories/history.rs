@@ -235,7 +235,8 @@ impl History {
         new.is_done
     }
 
-    /// Stores a revision and makes its steps. After any of them it may fail, or get a new leader. Returns whether it is done.
+    /// Stores a revision and makes its steps. After any of them it may fail, or get a new leader. Returns whether it is
+    /// done.
     fn drive(&mut self, Derived { revision, plan: first, values, .. }: &Derived, new: &Revision) -> bool {
         self.stored.insert(0, revision.clone());
         self.cluster.record = Some(first.claim.clone());
@@ -278,7 +279,10 @@ impl History {
         self.log.push(format!("  {}: {}", step.target, step.text));
         let runs = matches!(step.change, Change::Activate(_) | Change::RollOut(_));
         let serves = matches!(step.change, Change::Publish(_));
-        for (key, wanted) in new.wanted.iter().filter(|_| runs || serves) {
+        if !runs && !serves {
+            return self.cluster.make(step);
+        }
+        for (key, wanted) in &new.wanted {
             let has = self.cluster.state.facts.get(key);
             let is_ready = match parts(key) {
                 (_, "setting" | "secret" | "destination" | "grant" | "webhook", _) => {

@@ -11,7 +11,8 @@ use serde::{
 };
 use telegraft_deploy::file::{Destination, Keys};
 
-// An untagged enum hides its fields from a deserializer. With a new one, this does not compile: give it values in `author.rs`.
+// An untagged enum hides its fields from a deserializer. With a new one, this does not compile: give it values in
+// `author.rs`.
 const _: fn(Destination) = |(Destination::Public(_) | Destination::Within { pattern: _, networks: _ })| ();
 
 /// The paths of all keys that have a value, such as `machines.*.quota`.

@@ -1,5 +1,6 @@
-//! Plays random histories of a project against a model: edits of its file, deployments, failures, rollbacks, operators' changes
-//! and new machines. A failure prints its history. `DEPLOY_SEED=N` begins with that one, and `DEPLOY_SEEDS=N` plays more.
+//! Plays random histories of a project against a model: edits of its file, deployments, failures, rollbacks, operators'
+//! changes and new machines. A failure prints its history. `DEPLOY_SEED=N` begins with that one, and `DEPLOY_SEEDS=N`
+//! plays more.
 
 mod author;
 mod cluster;

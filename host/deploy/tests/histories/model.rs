@@ -1,4 +1,5 @@
-//! What a deployment must leave behind, by the rules of docs/modules/projects.md. Knows no steps, and none of the product's code.
+//! What a deployment must leave behind, by the rules of docs/modules/projects.md. Knows no steps, and none of the
+//! product's code.
 
 use crate::{
     author::{Values, words},
@@ -151,37 +152,40 @@ impl Attempt<'_> {
         }
     }
 
-    /// The keys for which it must be refused, each with the value by which an operator makes way.
+    /// The keys for which the revision must be refused, each with the value that an operator can set to remove the
+    /// obstacle.
     pub fn obstacles(&self) -> Vec<(String, Option<String>)> {
         let files = self.files();
         let has_values = self.new.kind == Kind::Deployment;
-        let mut found = Vec::new();
+        let mut obstacles = Vec::new();
         for (key, wanted) in &self.new.wanted {
             let (machines, kind, _) = parts(key);
             if kind == "module" {
                 let mut all = self.before.covered(machines);
                 if all.is_empty() && self.new.kind == Kind::Rollback {
-                    found.push((format!("{machines} replicas"), Some("3".to_owned())));
+                    obstacles.push((format!("{machines} replicas"), Some("3".to_owned())));
                 }
                 all.push(machines.to_owned());
                 all.retain(|name| !self.before.accepts(name, wanted, self.new.kind != Kind::Deployment));
-                found.extend(all.iter().map(|name| (format!("{name} module"), Some(wanted.clone()))));
+                obstacles.extend(all.iter().map(|name| (format!("{name} module"), Some(wanted.clone()))));
             }
-            if let Some(provider) = key.strip_suffix(".allow").filter(|_| self.new.kind == Kind::Rollback) {
+            if self.new.kind == Kind::Rollback
+                && let Some(provider) = key.strip_suffix(".allow")
+            {
                 let issuer = format!("{provider}.issuer");
                 let is_allowed = self.before.get(&issuer) == self.new.wanted.get(&issuer).map(String::as_str)
                     && self.before.get(key).is_some_and(|has| has == "*" || has == wanted.as_str());
-                // No operator can make way for it.
-                found.extend((!is_allowed).then(|| (key.clone(), Some(BROKEN.to_owned()))));
+                // No operator can remove this obstacle.
+                obstacles.extend((!is_allowed).then(|| (key.clone(), Some(BROKEN.to_owned()))));
             }
             if self.new.kind == Kind::Rollback && self.before.get(key).is_some_and(|has| gives_more(key, has, wanted)) {
-                found.push((key.clone(), Some(BROKEN.to_owned())));
+                obstacles.push((key.clone(), Some(BROKEN.to_owned())));
             }
             if key.ends_with("files.former_clusters")
                 && self.new.kind == Kind::Rollback
                 && self.before.get(key) != Some(wanted.as_str())
             {
-                found.push((key.clone(), Some(BROKEN.to_owned())));
+                obstacles.push((key.clone(), Some(BROKEN.to_owned())));
             }
             if !matches!(kind, "secret" | "webhook") {
                 continue;
@@ -201,13 +205,13 @@ impl Attempt<'_> {
                 (_, Some((has, _))) if is_edited && has != value => None,
                 _ => continue,
             };
-            found.push((key.clone(), remedy));
+            obstacles.push((key.clone(), remedy));
         }
-        found
+        obstacles
     }
 
-    /// The state after its success, and the keys that it spares. After a failure, a cluster cannot always know who has set a
-    /// value. So an operator's may then stay or go, and `after` says which.
+    /// The state after its success, and the keys that it spares. After a failure, a cluster cannot always know who has
+    /// set a value. So an operator's may then stay or go, and `after` says which.
     pub fn outcome(&self, after: &State) -> (Facts, Vec<String>) {
         let files = self.files();
         let mut state = self.before.clone();

@@ -31,14 +31,14 @@ impl Teams {
         self.cluster.observe("shop", &[PREFIX.to_owned()])
     }
 
-    fn prepare(&self, asked: DeployProject, observed: &Observed) -> Derived {
-        let asked = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, ..asked };
-        let drafted = draft(&asked, &self.stored).unwrap();
-        derive(drafted, &self.stored, observed, &asked.values, &|_, value| format!("{}{value}", self.key))
+    fn prepare(&self, request: DeployProject, observed: &Observed) -> Derived {
+        let request = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, ..request };
+        let drafted = draft(&request, &self.stored).unwrap();
+        derive(drafted, &self.stored, observed, &request.values, &|_, value| format!("{}{value}", self.key))
     }
 
-    fn submit(&self, asked: DeployProject) -> Derived {
-        let derived = self.prepare(asked, &self.observe());
+    fn submit(&self, request: DeployProject) -> Derived {
+        let derived = self.prepare(request, &self.observe());
         assert!(derived.plan.obstacles.is_empty(), "{:?}", derived.plan);
         derived
     }
