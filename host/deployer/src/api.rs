@@ -1,5 +1,5 @@
-//! The calls of a cluster's API, over a connection or within a host. Owns their time limits, and that reads ask for the current
-//! state.
+//! Calls of a cluster's API, over a connection or within a host. Every call has a time limit, and every read is
+//! linearizable.
 
 use std::{
     collections::BTreeSet,
@@ -19,20 +19,23 @@ use tonic::{
 };
 use tower::Service;
 
-/// Time limits of a read, of a change, and of a call that may compile a module or migrate data.
-pub(crate) const READ: Duration = Duration::from_secs(10);
-pub(crate) const CHANGE: Duration = Duration::from_secs(30);
-pub(crate) const LONG: Duration = Duration::from_secs(600);
-/// Pause before anything is asked again.
-pub(crate) const PAUSE: Duration = Duration::from_millis(200);
-/// Number of machines that are asked at once. A host lets 16 calls inspect machines at a time, and others need some.
+/// Time limit of a read.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit of an ordinary change.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit of a call that may compile a module or migrate data.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+/// Pause before a call is repeated.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Number of machines that are called at once. A host lets 16 calls inspect machines at a time, and other callers need
+/// some.
 pub(crate) const AT_ONCE: usize = 12;
 /// Maximum size of a reply, in bytes. The description of a module includes its descriptors.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Size of the parts of an upload, in bytes.
 const PART_BYTES: usize = 256 << 10;
 
-/// The response to a call, once its head is there.
+/// The response to a call. The future completes when the response's headers have arrived.
 pub type Answer = BoxFuture<'static, Result<http::Response<Body>, Status>>;
 
 /// A cluster's API, for one caller. Cheap to clone.
@@ -41,12 +44,12 @@ pub struct Api {
     answer: Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>,
     metadata: MetadataMap,
     timeout: Option<Duration>,
-    /// The machines that are neither asked nor waited for.
+    /// The machines that the deployment defers. They are neither called nor waited for.
     pub(crate) deferred: Arc<BTreeSet<String>>,
 }
 
 impl Api {
-    /// The API whose calls a function answers.
+    /// An API whose calls this function answers, such as a host's own services.
     pub fn new(answer: impl Fn(http::Request<Body>) -> Answer + Send + Sync + 'static) -> Self {
         Self { answer: Arc::new(answer), metadata: MetadataMap::new(), timeout: None, deferred: Arc::default() }
     }
@@ -62,6 +65,8 @@ impl Api {
         Self { deferred: Arc::new(machines.into_iter().collect()), ..self }
     }
 
+    /// Wraps a message in a request with the caller's metadata and a time limit. `limit` applies unless the API has its
+    /// own.
     pub(crate) fn request<T>(&self, message: T, limit: Duration) -> Request<T> {
         let mut request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
         request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static("linearizable"));

@@ -1,4 +1,4 @@
-//! Brings one machine to a revision that has deferred it. Owns that the machine first gets the dry runs that the revision's
+//! Brings one machine to a revision that has deferred it. The machine first gets the dry runs that the revision's
 //! submission could not make.
 
 use telegraft_deploy::{Change, catch_up};
@@ -6,7 +6,7 @@ use telegraft_proto::v1::{DeployProject, Revision};
 use tonic::Status;
 
 use crate::{
-    api::{Api, LONG},
+    api::{Api, LONG_TIMEOUT},
     course::{PLANS_MAX, has_record},
     failures::{is_outdated, passes},
 };
@@ -14,9 +14,9 @@ use crate::{
 /// Why a machine has not got a revision yet.
 #[derive(Debug)]
 pub enum Setback {
-    /// It does not answer, or has changed meanwhile.
+    /// The machine does not answer, or has changed meanwhile. Another attempt may succeed.
     Transient(Status),
-    /// It refuses the revision, for this reason.
+    /// The machine refuses the revision, for this reason.
     Refused(String),
 }
 
@@ -31,7 +31,7 @@ impl From<Status> for Setback {
 }
 
 impl Api {
-    /// Makes the steps of a revision for one `machine`, until a fresh plan is empty. Only a host can.
+    /// Carries out the steps of a revision for one `machine`, until a fresh plan is empty. Only a host can do this.
     ///
     /// # Errors
     ///
@@ -43,7 +43,8 @@ impl Api {
         history: &[Revision],
         machine: &str,
     ) -> Result<(), Setback> {
-        // The limits of a template replace the machine's own, so they must come first.
+        // First wait until the machine has what its prefixes give it: the limits of a template overwrite the machine's
+        // own.
         self.until_it_has(machine.to_owned(), 0).await?;
         self.fence(machine).await?;
         let allowances =
@@ -59,7 +60,7 @@ impl Api {
             }
             if plan.steps.is_empty() {
                 for name in &plan.resized {
-                    self.resize(name, 0, LONG).await?;
+                    self.resize(name, 0, LONG_TIMEOUT).await?;
                 }
                 if !has_record(&observed, &plan.record) {
                     self.set_record(plan.record).await?;

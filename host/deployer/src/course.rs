@@ -1,5 +1,6 @@
-//! The course of a deployment: observe, plan and make the steps, until a fresh plan is empty. No step is ever repeated from an old
-//! plan. Owns when a deployment has failed.
+//! The reconcile loop of a deployment: observe the cluster, plan, and carry out the steps, until a fresh plan is empty.
+//! After a failure, the loop plans again instead of repeating a step of the old plan. This file decides when a
+//! deployment has failed.
 
 use std::time::{Duration, Instant};
 
@@ -10,43 +11,44 @@ use telegraft_proto::v1::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{Api, LONG, PAUSE, READ, call},
+    api::{Api, LONG_TIMEOUT, READ_TIMEOUT, RETRY_PAUSE, call},
     failures::{failed, is_outdated, passes},
 };
 
-/// Maximum number of plans that others may outdate. More mean that somebody undoes the steps.
+/// Maximum number of plans that turn out not to be the last one. Needing more means that somebody undoes the steps.
 pub(crate) const PLANS_MAX: u32 = 8;
-/// Maximum number of the steps that a progress lists as made, and the length of each. Every report has them all.
+/// Maximum number of finished steps that a progress lists. Every report contains the whole list.
 const MADE_LISTED_MAX: usize = 100;
+/// Maximum length of each text in that list, in characters.
 const MADE_CHARACTERS_MAX: usize = 200;
-/// Longest pause after a failure that may pass.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Longest pause after a transient failure.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Who deploys a revision: the directory's leader, or the command line.
+/// Whoever deploys a revision: the directory's leader, or the command line.
 pub trait Driver: Sync {
     /// The cluster.
     fn api(&self) -> &Api;
     /// Observes the cluster, and plans what is left.
     fn plan(&self) -> impl Future<Output = Result<(Observed, Plan), Status>> + Send;
-    /// Makes a step of the plan for what was `observed`, like [`Api::make`].
+    /// Carries out a step, like [`Api::make`]. `observed` is the state from which the step was planned.
     fn make(&self, step: Step, observed: &Observed) -> impl Future<Output = Result<Option<Rollout>, Status>> + Send;
     /// Waits until the rollout with this number may have ended.
     fn await_rollout(&self, number: u64) -> impl Future<Output = ()> + Send;
-    /// Takes the progress so far.
+    /// Receives the progress so far, to store or to show it.
     fn report(&self, progress: &RevisionProgress);
 }
 
-/// Continues a deployment from its `progress`, and returns how it has ended. It fails when the cluster refuses a step, or after
-/// trouble that has lasted for the `patience`.
-pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: Duration) -> RevisionProgress {
-    let mut course = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
-    let undone = || Status::failed_precondition("the step was made several times, and something else undoes it");
+/// Continues a deployment from its `progress`, and returns its final progress. The deployment fails when the cluster
+/// refuses a step, when transient failures have lasted for `retry_timeout`, or after `PLANS_MAX` plans.
+pub async fn drive(driver: &impl Driver, progress: RevisionProgress, retry_timeout: Duration) -> RevisionProgress {
+    let mut reconciler = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
+    let steps_undone = || Status::failed_precondition("the step was made several times, and something else undoes it");
     let mut plans = 0_u32;
-    let mut last = undone();
+    let mut last_error = steps_undone();
     while plans < PLANS_MAX {
-        match course.round().await {
+        match reconciler.round().await {
             Ok(true) => {
-                let steps = course.progress.steps_done;
+                let steps = reconciler.progress.steps_done;
                 return RevisionProgress {
                     state: State::Done.into(),
                     steps,
@@ -54,36 +56,43 @@ pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: D
                     ..RevisionProgress::default()
                 };
             }
-            Ok(false) => (plans, last) = (plans + 1, undone()),
+            Ok(false) => {
+                plans += 1;
+                last_error = steps_undone();
+            }
             Err(status) => {
-                last = status;
-                if is_outdated(&last) {
+                last_error = status;
+                if is_outdated(&last_error) {
                     // The host that has answered may be behind.
-                    tokio::time::sleep(PAUSE * plans).await;
+                    tokio::time::sleep(RETRY_PAUSE * plans).await;
                     plans += 1;
-                } else if !passes(&last) || !course.endure(last.message(), patience).await {
+                } else if !passes(&last_error) || !reconciler.endure(last_error.message(), retry_timeout).await {
                     break;
                 }
             }
         }
     }
-    failed(course.progress, &last)
+    failed(reconciler.progress, &last_error)
 }
 
+/// The state of one run of the reconcile loop.
 struct Course<'d, D> {
     driver: &'d D,
     progress: RevisionProgress,
-    /// The fewest steps that were ever left, and the first failure since then.
+    /// The fewest steps that were ever left. Only getting below this counts as progress.
     fewest_left: u32,
+    /// When the first transient failure since the last progress happened.
     troubled_since: Option<Instant>,
-    /// Whether the step itself rolls its rollout back.
+    /// Whether the current step is itself the rollback of a rollout, so that the state "rolled back" means success.
     reverts: bool,
 }
 
 impl<D: Driver> Course<'_, D> {
-    /// Makes a plan and its steps. Returns whether it was empty.
+    /// Makes a plan, and carries out its steps. Returns whether the plan was empty, which means that the deployment is
+    /// done.
     async fn round(&mut self) -> Result<bool, Status> {
-        // A new plan would start it again, although it may have stopped or was canceled meanwhile.
+        // First wait for the rollout of an earlier round. A new plan would start it again, even if it has stopped or
+        // was canceled meanwhile.
         if self.progress.rollout != 0 {
             self.end_step().await?;
         }
@@ -92,13 +101,13 @@ impl<D: Driver> Course<'_, D> {
             self.progress.step.clear();
             return Err(Status::failed_precondition(obstacles.join("\n")));
         }
-        let left = u32::try_from(steps.len()).unwrap_or(u32::MAX);
+        let steps_left = u32::try_from(steps.len()).unwrap_or(u32::MAX);
         // A step may have been made although its reply or its report was lost.
-        self.progress.steps = self.progress.steps.max(self.progress.steps_done.saturating_add(left));
-        if self.progress.steps - left > self.progress.steps_done {
+        self.progress.steps = self.progress.steps.max(self.progress.steps_done.saturating_add(steps_left));
+        if self.progress.steps - steps_left > self.progress.steps_done {
             self.list_as_made();
         }
-        self.progress.steps_done = self.progress.steps - left;
+        self.progress.steps_done = self.progress.steps - steps_left;
         if steps.is_empty() {
             self.await_replicas(&resized).await?;
             if !has_record(&observed, &record) {
@@ -109,22 +118,23 @@ impl<D: Driver> Course<'_, D> {
             self.progress.step = format!("{}: {}", step.target, step.text);
             self.driver.report(&self.progress);
             if let Some(rollout) = self.driver.make(step, &observed).await? {
-                (self.progress.rollout, self.reverts) = (rollout.number, rollout.rolls_back);
+                self.progress.rollout = rollout.number;
+                self.reverts = rollout.rolls_back;
                 self.progress.why.clear();
                 self.driver.report(&self.progress);
             }
             self.end_step().await?;
         }
-        Ok(left == 0)
+        Ok(steps_left == 0)
     }
 
-    /// Waits until some names and prefixes have their replicas. The step that has asked for these may have been made by an
-    /// earlier leader or revision, which did not see the end of it.
+    /// Waits until some names and prefixes have their replicas. The step that has asked for these may have been made by
+    /// an earlier leader or revision, which did not see the end of it.
     async fn await_replicas(&mut self, resized: &[String]) -> Result<(), Status> {
         for machines in resized {
             self.progress.step = format!("{machines}: wait for the replicas");
             self.driver.report(&self.progress);
-            self.driver.api().resize(machines, 0, LONG).await?;
+            self.driver.api().resize(machines, 0, LONG_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -134,25 +144,27 @@ impl<D: Driver> Course<'_, D> {
         while self.progress.rollout != 0 {
             let number = self.progress.rollout;
             self.driver.await_rollout(number).await;
-            let now = call!(self.driver.api(), READ, RolloutsClient.get(GetRollout { number, with_outcomes: false }));
-            if now.as_ref().is_err_and(|status| status.code() == Code::NotFound) {
+            let current =
+                call!(self.driver.api(), READ_TIMEOUT, RolloutsClient.get(GetRollout { number, with_outcomes: false }));
+            if current.as_ref().is_err_and(|status| status.code() == Code::NotFound) {
                 // The cluster forgets old rollouts. The next plan shows what this one has left.
                 self.progress.rollout = 0;
             }
-            let now = now?;
-            match now.state() {
+            let current = current?;
+            match current.state() {
                 rollout::State::Running => self.troubled_since = None,
                 rollout::State::Done => self.progress.rollout = 0,
                 rollout::State::RolledBack if self.reverts => self.progress.rollout = 0,
-                _ => return Err(unfinished(&now)),
+                _ => return Err(unfinished(&current)),
             }
         }
         self.progress.steps_done += 1;
         self.list_as_made();
         self.progress.why.clear();
-        let left = self.progress.steps.saturating_sub(self.progress.steps_done);
-        if left < self.fewest_left {
-            (self.fewest_left, self.troubled_since) = (left, None);
+        let steps_left = self.progress.steps.saturating_sub(self.progress.steps_done);
+        if steps_left < self.fewest_left {
+            self.fewest_left = steps_left;
+            self.troubled_since = None;
         }
         Ok(())
     }
@@ -165,24 +177,27 @@ impl<D: Driver> Course<'_, D> {
         }
     }
 
-    /// Pauses after a failure that may pass. Returns whether to go on.
-    async fn endure(&mut self, why: &str, patience: Duration) -> bool {
-        let lasted = self.troubled_since.get_or_insert_with(Instant::now).elapsed();
-        if lasted < patience {
+    /// Reports a transient failure, and pauses before the next attempt. Returns `false`, without a pause, if such
+    /// failures have lasted for `retry_timeout`.
+    async fn endure(&mut self, why: &str, retry_timeout: Duration) -> bool {
+        let failing_for = self.troubled_since.get_or_insert_with(Instant::now).elapsed();
+        if failing_for < retry_timeout {
             self.progress.why = why.to_owned();
             self.driver.report(&self.progress);
-            tokio::time::sleep(lasted.clamp(PAUSE, PAUSE_MAX)).await;
+            tokio::time::sleep(failing_for.clamp(RETRY_PAUSE, RETRY_PAUSE_MAX)).await;
         }
-        lasted < patience
+        failing_for < retry_timeout
     }
 }
 
-/// Whether the cluster has this record of a project. Its `revision` is the directory's business.
+/// Whether the cluster has this record of a project. The field `revision` is not compared, because the directory sets
+/// it.
 pub(crate) fn has_record(observed: &Observed, record: &Project) -> bool {
     let found = observed.projects.iter().find(|one| one.name == record.name);
     found.is_some_and(|found| *record == Project { revision: record.revision, ..found.clone() })
 }
 
+/// The failure of a step whose rollout no longer runs, and has not succeeded.
 fn unfinished(ended: &Rollout) -> Status {
     let state = match ended.state() {
         rollout::State::Paused => "paused",
@@ -237,10 +252,10 @@ mod tests {
     }
 
     /// How a deployment ends that has waited for a `rollout`, and how often its step was tried.
-    async fn end(rollout: u64, needed: usize, answer: Code, patience: Duration) -> (State, usize) {
+    async fn end(rollout: u64, needed: usize, answer: Code, retry_timeout: Duration) -> (State, usize) {
         let api = Api::new(|_| Box::pin(ready(Err(Status::not_found("no such rollout")))));
         let driver = Scripted { api, needed, tried: AtomicUsize::new(0), answer };
-        let end = drive(&driver, RevisionProgress { rollout, ..RevisionProgress::default() }, patience).await;
+        let end = drive(&driver, RevisionProgress { rollout, ..RevisionProgress::default() }, retry_timeout).await;
         (end.state(), driver.tried.into_inner())
     }
 

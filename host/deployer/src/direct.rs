@@ -1,5 +1,6 @@
-//! Deployments to a cluster below feature level 12, which the command line drives. The project's record stands in for revisions,
-//! and each module is sent when it is needed. Owns how machines return to a module without `returns`.
+//! Deployments to a cluster below feature level 12, which has no revisions. The command line drives them directly. The
+//! project's record stands in for the history, and each module is uploaded when a step needs it. Such hosts do not know
+//! the field `returns`, so a return to an earlier module becomes a rollback or a plain activation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use telegraft_proto::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{Api, CHANGE, LONG, PAUSE, READ, call, parts},
+    api::{Api, CHANGE_TIMEOUT, LONG_TIMEOUT, READ_TIMEOUT, RETRY_PAUSE, call, parts},
     course::{Driver, drive, has_record},
     failures::failed,
 };
@@ -52,21 +53,23 @@ impl Direct {
     /// # Errors
     ///
     /// Fails if the request is not valid, or the cluster does not answer.
-    pub async fn prepare(api: Api, mut asked: DeployProject, files: Files) -> Result<Self, Status> {
-        let record = api.projects().await?.into_iter().find(|one| one.name == asked.project);
+    pub async fn prepare(api: Api, mut request: DeployProject, files: Files) -> Result<Self, Status> {
+        let record = api.projects().await?.into_iter().find(|one| one.name == request.project);
         let history = record.as_ref().map(recorded_revisions).unwrap_or_default();
-        asked.expected = history.first().map_or(0, |newest| newest.number);
-        let drafted = draft(&asked, &history).map_err(|refused| Status::failed_precondition(refused.to_string()))?;
-        let observed = api.observe(&asked.project, &machines_of(&drafted)).await?;
+        request.expected = history.first().map_or(0, |newest| newest.number);
+        let drafted = draft(&request, &history).map_err(|refused| Status::failed_precondition(refused.to_string()))?;
+        let observed = api.observe(&request.project, &machines_of(&drafted)).await?;
         let Derived { revision, mut plan, values, .. } =
-            derive(drafted, &history, &observed, &asked.values, &|_, _| String::new());
+            derive(drafted, &history, &observed, &request.values, &|_, _| String::new());
         for trial in &mut plan.trials {
+            // Such hosts can try a module only on an existing machine, and not as a return.
             while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.request() {
                 let Some(module) = files.modules.get(&digest) else { break };
                 trial.reports.push(api.dry_run(&TryModule { machine, digest, ..TryModule::default() }, module).await?);
             }
         }
-        plan.judge(&asked);
+        plan.judge(&request);
+        // A return that this cluster cannot make must stop the deployment before its first step.
         for step in &plan.steps {
             match way_back(&api, step, &observed).await {
                 Err(status) if status.code() == Code::FailedPrecondition => {
@@ -77,19 +80,19 @@ impl Direct {
         }
         let claim = (!has_record(&observed, &plan.claim)).then(|| plan.claim.clone());
         let plan = DeployPlan { revision: Some(revision.clone()), ..plan.shown() };
-        Ok(Self { plan, api, project: asked.project, revision, history, values, files, claim })
+        Ok(Self { plan, api, project: request.project, revision, history, values, files, claim })
     }
 
     /// Makes the steps, and returns how the deployment has ended. `report` gets the progress before that.
     pub async fn carry_out(&self, report: &(dyn Fn(&RevisionProgress) + Sync)) -> RevisionProgress {
         let steps = u32::try_from(self.plan.steps.len()).unwrap_or(u32::MAX);
-        let begun = RevisionProgress { state: State::Running.into(), steps, ..RevisionProgress::default() };
+        let progress = RevisionProgress { state: State::Running.into(), steps, ..RevisionProgress::default() };
         if let Some(claim) = &self.claim
             && let Err(status) = self.api.set_record(claim.clone()).await
         {
-            return failed(begun, &status);
+            return failed(progress, &status);
         }
-        drive(&Running { direct: self, report }, begun, READ).await
+        drive(&Running { direct: self, report }, progress, READ_TIMEOUT).await
     }
 
     /// Uploads the file that a step needs.
@@ -100,16 +103,17 @@ impl Direct {
             Change::Template(template) => &template.module,
             Change::Publish(_) if !page.is_empty() => {
                 let messages = parts(page, |data| PagePart { data });
-                return call!(self.api, LONG, ProjectsClient.upload_page(messages)).map(drop);
+                return call!(self.api, LONG_TIMEOUT, ProjectsClient.upload_page(messages)).map(drop);
             }
             _ => return Ok(()),
         };
         let Some(module) = modules.get(digest) else { return Ok(()) };
         let messages = parts(module, |data| UploadModule { machine: step.target.clone(), data });
-        call!(self.api, LONG, ModulesClient.upload(messages)).map(drop)
+        call!(self.api, LONG_TIMEOUT, ModulesClient.upload(messages)).map(drop)
     }
 }
 
+/// Drives a [`Direct`] deployment through the reconcile loop.
 struct Running<'d> {
     direct: &'d Direct,
     report: &'d (dyn Fn(&RevisionProgress) + Sync),
@@ -131,15 +135,18 @@ impl Driver for Running<'_> {
         let api = self.api();
         if let Some(from_digest) = way_back(api, &step, observed).await? {
             if Selector(&step.target).is_prefix() {
-                let asked = RevertMachines { machines: step.target, from_digest, discard_since_activation: false };
-                return call!(api, CHANGE, RolloutsClient.revert(asked)).map(Some);
+                let request = RevertMachines { machines: step.target, from_digest, discard_since_activation: false };
+                return call!(api, CHANGE_TIMEOUT, RolloutsClient.revert(request)).map(Some);
             }
-            let asked = RollbackModule { machine: step.target, from_digest, discard_since_activation: false };
-            return call!(api, LONG, ModulesClient.rollback(asked)).map(|_| None);
+            let request = RollbackModule { machine: step.target, from_digest, discard_since_activation: false };
+            return call!(api, LONG_TIMEOUT, ModulesClient.rollback(request)).map(|_| None);
         }
         self.direct.upload(&step).await?;
         match &mut step.change {
-            Change::Activate(activation) => (activation.returns, activation.expected_index) = (false, None),
+            Change::Activate(activation) => {
+                activation.returns = false;
+                activation.expected_index = None;
+            }
             Change::RollOut(start) => start.returns = false,
             _ => {}
         }
@@ -147,7 +154,7 @@ impl Driver for Running<'_> {
     }
 
     async fn await_rollout(&self, _: u64) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 
     fn report(&self, progress: &RevisionProgress) {
@@ -155,37 +162,44 @@ impl Driver for Running<'_> {
     }
 }
 
-/// The module from which a step's machines roll back, if that gives all of them the one to which it returns. `None` if a plain
-/// activation does. Fails with FAILED_PRECONDITION if neither does.
+/// Decides how a step that returns to an earlier module is carried out on such a cluster.
+///
+/// Returns the digest from which the step's machines roll back, if one rollback gives all of them the step's module.
+/// Returns `None` if a plain activation is enough, or if the step is no return. Fails with FAILED_PRECONDITION if
+/// neither works.
 async fn way_back(api: &Api, step: &Step, observed: &Observed) -> Result<Option<String>, Status> {
     let (Change::Activate(ActivateModule { digest, returns: true, .. })
     | Change::RollOut(StartRollout { digest, returns: true, .. })) = &step.change
     else {
         return Ok(None);
     };
-    let mut behind = Vec::new();
-    let mut earlier = None;
-    let mut is_exact = true;
+    let mut outdated = Vec::new();
+    let mut target_module = None;
+    let mut rollback_reaches_target = true;
     for (name, machine) in &observed.machines {
-        let Some(active) = machine.module.as_ref().filter(|_| Selector(&step.target).covers(name)) else { continue };
-        let listed = call!(api, READ, ModulesClient.list(ListModules { machine: name.clone() }))?;
-        earlier = earlier.or(listed.modules.into_iter().find(|one| one.digest == *digest));
+        if !Selector(&step.target).covers(name) {
+            continue;
+        }
+        let Some(active) = &machine.module else { continue };
+        let listed = call!(api, READ_TIMEOUT, ModulesClient.list(ListModules { machine: name.clone() }))?;
+        target_module = target_module.or(listed.modules.into_iter().find(|one| one.digest == *digest));
         if active.digest != *digest {
-            is_exact &= listed.rollback_digest == *digest;
-            behind.push((active, machine.downgrades));
+            rollback_reaches_target &= listed.rollback_digest == *digest;
+            outdated.push((active, machine.downgrades));
         }
     }
-    let from: BTreeSet<&String> = behind.iter().map(|(active, _)| &active.digest).collect();
-    if let Some(earlier) = &earlier {
-        behind.retain(|(active, _)| active.name == earlier.name && active.schema > earlier.schema);
-        if behind.iter().any(|(_, downgrades)| !downgrades) {
+    let active_digests: BTreeSet<&String> = outdated.iter().map(|(active, _)| &active.digest).collect();
+    if let Some(target_module) = &target_module {
+        // Keep only the machines whose data must be downgraded, which a plain activation cannot do.
+        outdated.retain(|(active, _)| active.name == target_module.name && active.schema > target_module.schema);
+        if outdated.iter().any(|(_, downgrades)| !downgrades) {
             return Err(Status::failed_precondition(has_migrated(&step.target)));
         }
     }
-    if is_exact && from.len() == 1 {
-        return Ok(from.into_iter().next().cloned());
+    if rollback_reaches_target && active_digests.len() == 1 {
+        return Ok(active_digests.into_iter().next().cloned());
     }
-    if behind.is_empty() {
+    if outdated.is_empty() {
         return Ok(None);
     }
     Err(Status::failed_precondition(format!(

@@ -17,14 +17,15 @@ pub(crate) fn is_halted(status: &Status) -> bool {
     reason(status) == "HALTED"
 }
 
-/// Whether the same call may succeed later. A module may give its rejection any code.
+/// Whether a failure is transient, so that the same call may succeed later. The reason counts more than the code,
+/// because a module may give its rejection any code.
 pub(crate) fn passes(status: &Status) -> bool {
-    let is_late = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
+    let has_transient_code = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     match &*reason(status) {
         "REJECTED" => false,
         "OVERLOADED" | "READ_FAILED" | "STOPPING" | "WRITE_EXPIRED" => true,
-        "" => is_late || matches!(status.code(), Code::Unknown | Code::Internal),
-        _ => is_late,
+        "" => has_transient_code || matches!(status.code(), Code::Unknown | Code::Internal),
+        _ => has_transient_code,
     }
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn about(machine: &str, status: &Status) -> Status {
     Status::with_details(status.code(), format!("{machine}: {}", status.message()), status.details().to_vec().into())
 }
 
-/// The end of a deployment that has failed with a `status`.
+/// The final progress of a deployment that has failed with a `status`.
 pub(crate) fn failed(progress: RevisionProgress, status: &Status) -> RevisionProgress {
     // The original details repeat the message, which may be long.
     let short = status

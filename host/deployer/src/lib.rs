@@ -1,16 +1,17 @@
-//! Brings a cluster to a revision of a project. `telegraft-deploy` decides what to do. This crate observes the cluster and makes
-//! the steps, only through the public API: so each step is relayed, checked and audited like an operator's call.
+//! Brings a cluster to a revision of a project. `telegraft-deploy` decides what to do. This crate observes the cluster
+//! and carries out the steps. It uses only the public API, so each step is forwarded, checked and audited like an
+//! operator's call.
 //!
 //! Hosts run it with their own services. The command line runs it only for a cluster that has no revisions yet.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `api` | the calls and their time limits |
-//! | `failures` | which failures pass |
+//! | `failures` | which failures are transient |
 //! | `observe` | the current state of a cluster |
 //! | `trials` | dry runs |
 //! | `steps` | how each change is made |
-//! | `course` | the loop of plans and steps, and when it gives up |
+//! | `reconcile` | the loop of plans and steps, and when it gives up |
 //! | `catch_up` | the same for one machine that a revision has deferred |
 //! | `direct` | deployments to a cluster below feature level 12 |
 

@@ -1,4 +1,5 @@
-//! Reads what a plan depends on. Owns that it has every change which was acknowledged before: an empty plan is a promise.
+//! Reads what a plan depends on. An observation includes every change that was acknowledged before it began, because an
+//! empty plan is taken as proof that the deployment is done.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use telegraft_proto::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{AT_ONCE, Api, READ, call},
+    api::{AT_ONCE, Api, READ_TIMEOUT, call},
     failures::{about, is_halted, is_out_of_reach, passes, reason},
 };
 
@@ -28,9 +29,9 @@ const PAGE: u32 = 1_000;
 
 /// What was seen of a cluster in which some machines may not answer.
 pub struct Observation {
-    /// It lacks these machines, so it is only good for a plan if there are none.
+    /// The cluster without the `unreachable` machines. It may be used for a plan only if there are none.
     pub observed: Observed,
-    /// The failure of each of them, by name.
+    /// The machines that have not answered, with their failures.
     pub unreachable: BTreeMap<String, Status>,
 }
 
@@ -70,57 +71,61 @@ impl Api {
         machines.retain(|machine| selectors.iter().any(|own| Selector(own).covers(&machine.name)));
         let deferred = machines.extract_if(.., |machine| self.deferred.contains(&machine.name));
         observed.deferred = deferred.map(|machine| machine.name).collect();
-        let mut seen = Observation { observed, unreachable: BTreeMap::new() };
+        let mut observation = Observation { observed, unreachable: BTreeMap::new() };
         let describe = |machine: MachineInfo| async move { (machine.name.clone(), self.describe(machine).await) };
         let mut described = stream::iter(machines).map(describe).buffer_unordered(AT_ONCE).boxed();
         while let Some((name, machine)) = described.next().await {
             match machine {
-                Ok(machine) => seen.observed.machines.extend(machine),
-                Err(status) => seen.note_failure(name, status)?,
+                Ok(machine) => observation.observed.machines.extend(machine),
+                Err(status) => observation.note_failure(name, status)?,
             }
         }
         for name in selectors {
             if Selector(name).is_prefix() {
-                let listed =
-                    call!(self, READ, SettingsClient.get_of_prefix(GetPrefixSettings { machines: name.clone() }))?;
-                seen.observed.settings.insert(name.clone(), listed.settings);
-            } else if seen.observed.machines.contains_key(name) {
+                let listed = call!(
+                    self,
+                    READ_TIMEOUT,
+                    SettingsClient.get_of_prefix(GetPrefixSettings { machines: name.clone() })
+                )?;
+                observation.observed.settings.insert(name.clone(), listed.settings);
+            } else if observation.observed.machines.contains_key(name) {
                 match self.values(name).await {
                     Ok((settings, limits)) => {
-                        seen.observed.settings.insert(name.clone(), settings);
-                        seen.observed.limits.insert(name.clone(), limits);
+                        observation.observed.settings.insert(name.clone(), settings);
+                        observation.observed.limits.insert(name.clone(), limits);
                     }
-                    Err(status) => seen.note_failure(name.clone(), about(name, &status))?,
+                    Err(status) => observation.note_failure(name.clone(), about(name, &status))?,
                 }
             }
         }
-        Ok(seen)
+        Ok(observation)
     }
 
+    /// Reads the lists that the directory has for the whole cluster.
     async fn records(&self) -> Result<Observed, Status> {
-        let hosts = call!(self, READ, ClusterClient.hosts(ListHosts {}))?.hosts;
+        let hosts = call!(self, READ_TIMEOUT, ClusterClient.hosts(ListHosts {}))?.hosts;
         Ok(Observed {
             hosts: hosts.iter().filter(|host| host.replicas > 0).count(),
-            default_limits: call!(self, READ, MachinesClient.default_limits(GetDefaultLimits {}))?
+            default_limits: call!(self, READ_TIMEOUT, MachinesClient.default_limits(GetDefaultLimits {}))?
                 .limits
                 .unwrap_or_default(),
             projects: self.projects().await?,
-            templates: call!(self, READ, TemplatesClient.list(ListTemplates {}))?.templates,
+            templates: call!(self, READ_TIMEOUT, TemplatesClient.list(ListTemplates {}))?.templates,
             access: [self.access(Kind::Role).await?, self.access(Kind::Machine).await?].concat(),
-            destinations: call!(self, READ, DestinationsClient.list(ListDestinations::default()))?.destinations,
-            secrets: call!(self, READ, SecretsClient.list(ListSecrets::default()))?.secrets,
-            webhooks: call!(self, READ, WebhooksClient.list(ListWebhooks::default()))?.webhooks,
-            rollouts: call!(self, READ, RolloutsClient.list(ListRollouts {}))?.rollouts,
+            destinations: call!(self, READ_TIMEOUT, DestinationsClient.list(ListDestinations::default()))?.destinations,
+            secrets: call!(self, READ_TIMEOUT, SecretsClient.list(ListSecrets::default()))?.secrets,
+            webhooks: call!(self, READ_TIMEOUT, WebhooksClient.list(ListWebhooks::default()))?.webhooks,
+            rollouts: call!(self, READ_TIMEOUT, RolloutsClient.list(ListRollouts {}))?.rollouts,
             ..Observed::default()
         })
     }
 
     pub(crate) async fn projects(&self) -> Result<Vec<Project>, Status> {
-        Ok(call!(self, READ, ProjectsClient.list(ListProjects {}))?.projects)
+        Ok(call!(self, READ_TIMEOUT, ProjectsClient.list(ListProjects {}))?.projects)
     }
 
     pub(crate) async fn access(&self, kind: Kind) -> Result<Vec<AccessEntry>, Status> {
-        Ok(call!(self, READ, AccessClient.list(ListAccessEntries { kind: kind.into() }))?.entries)
+        Ok(call!(self, READ_TIMEOUT, AccessClient.list(ListAccessEntries { kind: kind.into() }))?.entries)
     }
 
     /// All machines whose names begin with a text.
@@ -128,8 +133,8 @@ impl Api {
         let mut machines = Vec::new();
         let mut page_token = String::new();
         loop {
-            let asked = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
-            let mut page = call!(self, READ, MachinesClient.list(asked))?;
+            let request = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
+            let mut page = call!(self, READ_TIMEOUT, MachinesClient.list(request))?;
             machines.append(&mut page.machines);
             if page.next_page_token.is_empty() {
                 return Ok(MachineList { machines, ..page });
@@ -138,17 +143,16 @@ impl Api {
         }
     }
 
-    /// A machine with its name; `None` if it has just been dropped.
-    async fn describe(
-        &self,
-        MachineInfo { name, replicas, .. }: MachineInfo,
-    ) -> Result<Option<(String, Machine)>, Status> {
-        let asked = DescribeModule { machine: name.clone() };
-        let mut described = call!(self, READ, ModulesClient.describe(asked.clone()));
+    /// Observes one machine, and returns it with its name. `None` if it has just been dropped.
+    async fn describe(&self, info: MachineInfo) -> Result<Option<(String, Machine)>, Status> {
+        let MachineInfo { name, replicas, .. } = info;
+        let request = DescribeModule { machine: name.clone() };
+        let mut described = call!(self, READ_TIMEOUT, ModulesClient.describe(request.clone()));
         if described.as_ref().is_err_and(|status| passes(status) && !is_halted(status)) {
-            // That call soon gives up, and only says that the host is behind. These wait for an election, and name a halt.
+            // That call gives up soon, and only says that the host is behind. The calls for settings and limits wait
+            // for an election, and report a halt as such.
             described = match self.values(&name).await {
-                Ok(_) => call!(self, READ, ModulesClient.describe(asked)),
+                Ok(_) => call!(self, READ_TIMEOUT, ModulesClient.describe(request)),
                 Err(status) => Err(status),
             };
         }
@@ -162,8 +166,10 @@ impl Api {
     }
 
     async fn values(&self, machine: &str) -> Result<(Vec<Setting>, Limits), Status> {
-        let settings = call!(self, READ, SettingsClient.get(GetSettings { machine: machine.to_owned() }))?.settings;
-        let limits = call!(self, READ, MachinesClient.limits(GetLimits { machine: machine.to_owned() }))?.limits;
+        let settings =
+            call!(self, READ_TIMEOUT, SettingsClient.get(GetSettings { machine: machine.to_owned() }))?.settings;
+        let limits =
+            call!(self, READ_TIMEOUT, MachinesClient.limits(GetLimits { machine: machine.to_owned() }))?.limits;
         Ok((settings, limits.unwrap_or_default()))
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
-    api::{AT_ONCE, Api, CHANGE, LONG, PAUSE, call},
+    api::{AT_ONCE, Api, CHANGE_TIMEOUT, LONG_TIMEOUT, RETRY_PAUSE, call},
     failures::about,
 };
 
@@ -31,42 +31,46 @@ impl Api {
     /// Returns the cluster's refusal.
     pub async fn make(&self, target: &str, change: Change) -> Result<Option<Rollout>, Status> {
         match change {
-            Change::Role(role) => _ = call!(self, CHANGE, AccessClient.set(role))?,
-            Change::Grants(added, removed) => self.grant(target, added, &removed).await?,
-            Change::Secret(secret) => _ = call!(self, CHANGE, SecretsClient.set(secret))?,
+            Change::Role(role) => _ = call!(self, CHANGE_TIMEOUT, AccessClient.set(role))?,
+            Change::Grants { add, remove } => self.grant(target, add, &remove).await?,
+            Change::Secret(secret) => _ = call!(self, CHANGE_TIMEOUT, SecretsClient.set(secret))?,
             Change::SecretDestinations(..) => {
                 return Err(Status::failed_precondition(
                     "only a host can keep a secret's value: run `telegraft secret set`",
                 ));
             }
-            Change::Allow(destination) => _ = call!(self, CHANGE, DestinationsClient.allow(destination))?,
-            Change::Disallow(destination) => _ = call!(self, CHANGE, DestinationsClient.remove(destination))?,
+            Change::Allow(destination) => _ = call!(self, CHANGE_TIMEOUT, DestinationsClient.allow(destination))?,
+            Change::Disallow(destination) => _ = call!(self, CHANGE_TIMEOUT, DestinationsClient.remove(destination))?,
             Change::Settings(set, unset) => self.change_settings(target.to_owned(), set, unset).await?,
             Change::Limits(limits) => {
-                let asked = SetMachineLimits { machine: target.to_owned(), limits: Some(limits) };
-                call!(self, CHANGE, MachinesClient.set_limits(asked))?;
+                let request = SetMachineLimits { machine: target.to_owned(), limits: Some(limits) };
+                call!(self, CHANGE_TIMEOUT, MachinesClient.set_limits(request))?;
             }
             Change::Template(template) => {
-                let changed = call!(self, LONG, TemplatesClient.set(template))?;
+                let changed = call!(self, LONG_TIMEOUT, TemplatesClient.set(template))?;
                 self.until_all_have(changed.machines, changed.version).await?;
             }
-            Change::Create(machine) => _ = call!(self, CHANGE, MachinesClient.create(machine))?,
-            Change::Replicas(replicas) => self.resize(target, replicas, LONG).await?,
-            Change::Activate(activation) => _ = call!(self, LONG, ModulesClient.activate(activation))?,
+            Change::Create(machine) => _ = call!(self, CHANGE_TIMEOUT, MachinesClient.create(machine))?,
+            Change::Replicas(replicas) => self.resize(target, replicas, LONG_TIMEOUT).await?,
+            Change::Activate(activation) => _ = call!(self, LONG_TIMEOUT, ModulesClient.activate(activation))?,
             Change::RollOut(start) => return self.roll_out(start).await.map(Some),
             Change::CancelRollout(number) => {
-                let asked =
+                let request =
                     ChangeRollout { number, change: change_rollout::Change::Cancel.into(), ..ChangeRollout::default() };
-                call!(self, CHANGE, RolloutsClient.change(asked))?;
+                call!(self, CHANGE_TIMEOUT, RolloutsClient.change(request))?;
             }
-            Change::Webhook(webhook) => _ = call!(self, CHANGE, WebhooksClient.create(webhook))?,
-            Change::RemoveWebhook(name) => _ = call!(self, CHANGE, WebhooksClient.remove(RemoveWebhook { name }))?,
+            Change::Webhook(webhook) => _ = call!(self, CHANGE_TIMEOUT, WebhooksClient.create(webhook))?,
+            Change::RemoveWebhook(name) => {
+                _ = call!(self, CHANGE_TIMEOUT, WebhooksClient.remove(RemoveWebhook { name }))?
+            }
             Change::Publish(record) => self.set_record(*record).await?,
         }
         Ok(None)
     }
 
-    /// Has a machine refuse the settings, limits and activations that earlier revisions still have under way. Only a host can.
+    /// Makes a machine refuse the settings, limits and activations that earlier revisions may still have in flight. An
+    /// empty change of its settings does that, because a host marks each call with the number of its revision. Only a
+    /// host can do this.
     ///
     /// # Errors
     ///
@@ -79,7 +83,7 @@ impl Api {
     }
 
     pub(crate) async fn set_record(&self, record: Project) -> Result<(), Status> {
-        call!(self, CHANGE, ProjectsClient.set(record)).map(drop)
+        call!(self, CHANGE_TIMEOUT, ProjectsClient.set(record)).map(drop)
     }
 
     async fn grant(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
@@ -90,22 +94,30 @@ impl Api {
         grants.retain(|grant| !removed.contains(grant) && !added.contains(grant));
         grants.extend(added);
         if grants.is_empty() {
-            return call!(self, CHANGE, AccessClient.remove(RemoveAccessEntry { kind, name })).map(drop);
+            return call!(self, CHANGE_TIMEOUT, AccessClient.remove(RemoveAccessEntry { kind, name })).map(drop);
         }
-        call!(self, CHANGE, AccessClient.set(AccessEntry { kind, name, grants, ..AccessEntry::default() })).map(drop)
+        call!(self, CHANGE_TIMEOUT, AccessClient.set(AccessEntry { kind, name, grants, ..AccessEntry::default() }))
+            .map(drop)
     }
 
     async fn change_settings(&self, machines: String, set: Vec<Setting>, unset: Vec<String>) -> Result<(), Status> {
         if !Selector(&machines).is_prefix() {
-            return call!(self, CHANGE, SettingsClient.change(ChangeSettings { machine: machines, set, unset }))
-                .map(drop);
+            return call!(
+                self,
+                CHANGE_TIMEOUT,
+                SettingsClient.change(ChangeSettings { machine: machines, set, unset })
+            )
+            .map(drop);
         }
-        let changed =
-            call!(self, CHANGE, SettingsClient.change_of_prefix(ChangePrefixSettings { machines, set, unset }))?;
+        let changed = call!(
+            self,
+            CHANGE_TIMEOUT,
+            SettingsClient.change_of_prefix(ChangePrefixSettings { machines, set, unset })
+        )?;
         self.until_all_have(changed.machines, changed.version).await
     }
 
-    /// Waits until machines have a change of their prefix.
+    /// Waits until these machines have applied the change of their prefix with this `version`.
     async fn until_all_have(&self, mut names: Vec<String>, version: u64) -> Result<(), Status> {
         // A machine takes such a change by itself when it is back.
         names.retain(|name| !self.deferred.contains(name));
@@ -113,39 +125,41 @@ impl Api {
         waits.try_collect().await
     }
 
+    /// Waits until one machine has applied the change of its prefix with this `version`. A dropped machine is no error.
     pub(crate) async fn until_it_has(&self, machine: String, version: u64) -> Result<(), Status> {
-        match call!(self, CHANGE, SettingsClient.wait(AwaitSettings { machine: machine.clone(), version })) {
+        match call!(self, CHANGE_TIMEOUT, SettingsClient.wait(AwaitSettings { machine: machine.clone(), version })) {
             Err(status) if status.code() != Code::NotFound => Err(about(&machine, &status)),
             _ => Ok(()),
         }
     }
 
-    /// Sets the number of replicas unless it is 0, and waits until the machines have theirs. Fails if that exceeds the `patience`.
-    pub(crate) async fn resize(&self, machines: &str, replicas: u32, patience: Duration) -> Result<(), Status> {
+    /// Sets the number of replicas, and waits until the machines have them. With `replicas` 0, it only waits. Fails
+    /// after `timeout`.
+    pub(crate) async fn resize(&self, machines: &str, replicas: u32, timeout: Duration) -> Result<(), Status> {
         let started_at = Instant::now();
-        let mut asked = SetMachineReplicas { machines: machines.to_owned(), replicas };
+        let mut request = SetMachineReplicas { machines: machines.to_owned(), replicas };
         loop {
-            let reached = call!(self, CHANGE, MachinesClient.set_replicas(asked.clone()))?;
-            if reached.moving == 0 {
+            let status = call!(self, CHANGE_TIMEOUT, MachinesClient.set_replicas(request.clone()))?;
+            if status.moving == 0 {
                 return Ok(());
             }
-            if started_at.elapsed() >= patience {
+            if started_at.elapsed() >= timeout {
                 return Err(Status::failed_precondition(format!(
                     "{machines}: {} of {} machines still lack replicas, or have too many, after {} minutes. The cluster keeps \
                      moving them: see `telegraft status`, and deploy again",
-                    reached.moving,
-                    reached.machines,
-                    patience.as_secs() / 60
+                    status.moving,
+                    status.machines,
+                    timeout.as_secs() / 60
                 )));
             }
             // Asking for the number again would undo a later change.
-            asked.replicas = 0;
-            tokio::time::sleep(PAUSE).await;
+            request.replicas = 0;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// A rollout changes the template too, when the module has passed the first machines. Without any, it only has the hosts
-    /// compile the module.
+    /// Starts a rollout. It changes the prefix's template by itself once the module has passed the first machines. A
+    /// rollout without machines only makes the hosts compile the module, so in that case the template is set here.
     async fn roll_out(&self, start: StartRollout) -> Result<Rollout, Status> {
         if self.machines(Selector(&start.machines).stem()).await?.machines.is_empty() {
             let template = SetTemplate {
@@ -153,9 +167,9 @@ impl Api {
                 module: start.digest.clone(),
                 ..SetTemplate::default()
             };
-            call!(self, LONG, TemplatesClient.set(template))?;
+            call!(self, LONG_TIMEOUT, TemplatesClient.set(template))?;
         }
-        call!(self, LONG, RolloutsClient.start(start))
+        call!(self, LONG_TIMEOUT, RolloutsClient.start(start))
     }
 }
 

@@ -8,21 +8,21 @@ use telegraft_proto::v1::{DryRunReport, TryModule, modules_client::ModulesClient
 use tonic::Status;
 
 use crate::{
-    api::{Api, CHANGE, LONG, PAUSE, call, parts},
+    api::{Api, CHANGE_TIMEOUT, LONG_TIMEOUT, RETRY_PAUSE, call, parts},
     failures::{about, is_halted, passes, reason},
 };
 
 impl Api {
-    /// Makes the dry runs of a plan, with the modules that the cluster has. One that cannot be made is an obstacle. `tell` gets
-    /// the progress, for people.
+    /// Makes the dry runs of a plan, with the modules that the cluster has. A dry run that cannot be made becomes an
+    /// obstacle. `report_progress` receives a line for people before each one.
     ///
     /// # Errors
     ///
     /// Fails if a machine does not answer.
-    pub async fn try_plan(&self, plan: &mut Plan, tell: &(dyn Fn(String) + Sync)) -> Result<(), Status> {
+    pub async fn try_plan(&self, plan: &mut Plan, report_progress: &(dyn Fn(String) + Sync)) -> Result<(), Status> {
         for trial in &mut plan.trials {
             while let Some(request) = trial.request() {
-                tell(format!("dry run on {}", request.machine));
+                report_progress(format!("dry run on {}", request.machine));
                 match self.dry_run(&request, &Bytes::new()).await {
                     Ok(report) => trial.reports.push(report),
                     Err(status) if passes(&status) && !is_halted(&status) => return Err(status),
@@ -36,24 +36,25 @@ impl Api {
         Ok(())
     }
 
-    /// Makes one dry run. The `module` is sent only to a host that lacks it.
-    pub(crate) async fn dry_run(&self, head: &TryModule, module: &Bytes) -> Result<DryRunReport, Status> {
-        let begun = Instant::now();
+    /// Makes one dry run, and retries it after transient failures. The first attempt names the module only by its
+    /// digest. The bytes of `module` are sent only if the host then says that it lacks them.
+    pub(crate) async fn dry_run(&self, request: &TryModule, module: &Bytes) -> Result<DryRunReport, Status> {
+        let started_at = Instant::now();
         let mut sent = Bytes::new();
         loop {
-            let messages = parts(&sent, |data| TryModule { data, ..head.clone() });
-            let status = match call!(self, LONG, ModulesClient.dry_run(messages)) {
+            let messages = parts(&sent, |data| TryModule { data, ..request.clone() });
+            let status = match call!(self, LONG_TIMEOUT, ModulesClient.dry_run(messages)) {
                 Ok(report) => return Ok(DryRunReport { service: Bytes::new(), ..report }),
                 Err(status) => status,
             };
-            // The other trial may be the backup of a large machine.
-            let patience = if reason(&status) == "OVERLOADED" { LONG } else { CHANGE };
+            // The host is busy with another trial, which may be the backup of a large machine, and may take long.
+            let retry_timeout = if reason(&status) == "OVERLOADED" { LONG_TIMEOUT } else { CHANGE_TIMEOUT };
             if reason(&status) == "BAD_MODULE" && sent.len() < module.len() {
                 sent = module.clone();
-            } else if passes(&status) && !is_halted(&status) && begun.elapsed() < patience {
-                tokio::time::sleep(PAUSE).await;
+            } else if passes(&status) && !is_halted(&status) && started_at.elapsed() < retry_timeout {
+                tokio::time::sleep(RETRY_PAUSE).await;
             } else {
-                return Err(about(&head.machine, &status));
+                return Err(about(&request.machine, &status));
             }
         }
     }
