@@ -1,5 +1,6 @@
-//! [`Blank`]: a database without the bytes of deleted rows, whose pages keep their numbers. So it shares most chunks with an
-//! earlier one, which a copy by VACUUM does not. Terms and offsets are those of <https://www.sqlite.org/fileformat2.html>.
+//! [`Blank`]: a view of a database in which the bytes of deleted rows are zeros. Every page keeps its number, so the
+//! view shares most chunks with an earlier one, which a copy by VACUUM does not. Terms and offsets are those of
+//! <https://www.sqlite.org/fileformat2.html>.
 //!
 //! | where deleted bytes remain | what is there instead |
 //! |---|---|
@@ -31,10 +32,11 @@ const TABLE_LEAF: u8 = 13;
 /// What a page is used for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Nothing leads to it, as to the lock-byte page. It stays as it is.
+    /// No b-tree and no free list refers to the page, as with the lock-byte page. It is left unchanged.
     Unknown,
+    /// A leaf of the free list. None of its bytes are in use.
     Free,
-    /// An overflow page or a trunk of the free list, of which so many bytes count.
+    /// An overflow page or a trunk of the free list, with the number of bytes at its start that are in use.
     Filled(usize),
     /// A page of a b-tree, with the highest row id in it or below it.
     Tree(Option<i64>),
@@ -48,7 +50,9 @@ struct Node {
     structure: Vec<Range<usize>>,
 }
 
+/// A cell of a b-tree's page: a row, an entry of an index, or a key with a pointer to a child page.
 struct Cell {
+    /// Where the cell lies in its page.
     bytes: Range<usize>,
     child: Option<usize>,
     row_id: Option<i64>,
@@ -56,7 +60,7 @@ struct Cell {
     overflow: Option<(usize, usize)>,
 }
 
-/// An image in which SQLite finds the same rows as in another one, and nobody finds anything else.
+/// An image in which SQLite finds the same rows as in the underlying image, but that has no trace of deleted rows.
 pub struct Blank {
     image: Arc<dyn Image>,
     page_bytes: usize,
@@ -73,7 +77,7 @@ impl Blank {
     /// # Errors
     ///
     /// If the image cannot be read, or is damaged.
-    pub fn new(image: Arc<dyn Image>, roots: &[u32], effort: &mut Effort<'_>) -> Result<Blank, MachineFault> {
+    pub fn new(image: Arc<dyn Image>, roots: &[u32], throttle: &mut Effort<'_>) -> Result<Blank, MachineFault> {
         let mut header = [0; HEADER_BYTES];
         image.read(0, &mut header)?;
         let page_bytes = number_at(&header, 16, 2).map_or(0, |bytes| if bytes == 1 { 1 << 16 } else { bytes });
@@ -83,47 +87,61 @@ impl Blank {
         let roles = vec![Role::Unknown; (image.bytes() / page_bytes as u64) as usize + 1];
         let usable = page_bytes - usize::from(header[20]);
         let has_checksums = says_checksums(&header);
-        let mut blank = Blank { image, page_bytes, usable, has_checksums, roles };
+        let mut sanitized = Blank { image, page_bytes, usable, has_checksums, roles };
         for root in [1].iter().chain(roots) {
-            blank.walk_tree(*root as usize, 0, effort)?;
+            sanitized.walk_tree(*root as usize, 0, throttle)?;
         }
-        blank.walk_free_list(number_at(&header, 32, 4).unwrap_or(0), effort)?;
-        Ok(blank)
+        sanitized.walk_free_list(number_at(&header, 32, 4).unwrap_or(0), throttle)?;
+        Ok(sanitized)
     }
 
-    /// Gives a page its only role. This ends each cycle, and keeps a page that is in use from being taken for free.
+    /// Records the role of a page, and fails as damaged if the page already has one. So a cycle of pointers cannot be
+    /// followed forever, and a page that is in use cannot be mistaken for a free one.
     fn claim(&mut self, number: usize, role: Role) -> Result<(), MachineFault> {
         let unclaimed = self.roles.get_mut(number).filter(|known| number > 0 && **known == Role::Unknown);
         *unclaimed.ok_or_else(|| damaged(number))? = role;
         Ok(())
     }
 
-    /// Returns the highest row id.
-    fn walk_tree(&mut self, number: usize, depth: usize, effort: &mut Effort<'_>) -> Result<Option<i64>, MachineFault> {
+    /// Records the roles of all pages of the b-tree below page `number`, including its overflow pages. Returns the
+    /// highest row id in that subtree; `None` for an index or an empty table.
+    fn walk_tree(
+        &mut self,
+        number: usize,
+        depth: usize,
+        throttle: &mut Effort<'_>,
+    ) -> Result<Option<i64>, MachineFault> {
         self.claim(number, Role::Tree(None))?;
-        effort.has_read(self.page_bytes)?;
-        let node = node_of(number, &self.checked(number)?).filter(|_| depth <= DEPTH_MAX);
-        let node = node.ok_or_else(|| damaged(number))?;
-        for (mut next, mut left) in node.cells.iter().filter_map(|cell| cell.overflow) {
-            while left > 0 {
-                let here = left.min(self.usable - 4);
-                self.claim(next, Role::Filled(4 + here))?;
-                effort.has_read(self.page_bytes)?;
-                (next, left) = (number_at(&self.checked(next)?, 0, 4).unwrap_or(0), left - here);
+        throttle.has_read(self.page_bytes)?;
+        let node = node_of(number, &self.checked(number)?).ok_or_else(|| damaged(number))?;
+        if depth > DEPTH_MAX {
+            return Err(damaged(number));
+        }
+        for (mut next_page, mut remaining_bytes) in node.cells.iter().filter_map(|cell| cell.overflow) {
+            // An overflow page begins with the number of the next one, in four bytes.
+            while remaining_bytes > 0 {
+                let payload_bytes = remaining_bytes.min(self.usable - 4);
+                self.claim(next_page, Role::Filled(4 + payload_bytes))?;
+                throttle.has_read(self.page_bytes)?;
+                next_page = number_at(&self.checked(next_page)?, 0, 4).unwrap_or(0);
+                remaining_bytes -= payload_bytes;
             }
         }
+        // Keys ascend from left to right, so the highest id is that of the last cell, or of the last child.
         let mut highest = node.cells.last().and_then(|cell| cell.row_id);
         for child in node.cells.iter().filter_map(|cell| cell.child).chain(node.rightmost) {
-            highest = self.walk_tree(child, depth + 1, effort)?;
+            highest = self.walk_tree(child, depth + 1, throttle)?;
         }
         self.roles[number] = Role::Tree(highest);
         Ok(highest)
     }
 
-    fn walk_free_list(&mut self, mut trunk: usize, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+    /// Records the roles of the free list's pages. A trunk page has the number of the next trunk, a count, and that
+    /// many numbers of leaf pages, in four bytes each.
+    fn walk_free_list(&mut self, mut trunk: usize, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
         while trunk != 0 {
             self.claim(trunk, Role::Free)?;
-            effort.has_read(self.page_bytes)?;
+            throttle.has_read(self.page_bytes)?;
             let page = self.checked(trunk)?;
             let end = 8 + 4 * number_at(&page, 4, 4).unwrap_or(0);
             for leaf in page.get(8..end).ok_or_else(|| damaged(trunk))?.as_chunks().0 {
@@ -140,20 +158,22 @@ impl Blank {
         self.image.read((number as u64 - 1) * self.page_bytes as u64, &mut page).map(|()| page)
     }
 
-    /// The usable bytes of a page. A damaged one must not get a checksum that fits.
+    /// Reads the usable bytes of a page, and verifies its checksum. The sanitized page gets a new checksum, which would
+    /// otherwise make a damaged page look sound.
     fn checked(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
         let mut page = self.original(number)?;
-        let sum = page.last_chunk::<4>().copied();
+        let stored_checksum = page.last_chunk::<4>().copied();
         if self.has_checksums {
             seal_page(number as u64, &mut page);
         }
-        if page.last_chunk() != sum.as_ref() {
+        if page.last_chunk() != stored_checksum.as_ref() {
             return Err(damaged(number));
         }
         page.truncate(self.usable);
         Ok(page)
     }
 
+    /// Builds the page that readers of this image see: starts with zeros, and copies only the bytes that are in use.
     fn page(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
         let mut page = vec![0; self.page_bytes];
         match *self.roles.get(number).ok_or_else(|| damaged(number))? {
@@ -161,11 +181,13 @@ impl Blank {
             Role::Free => {}
             Role::Filled(bytes) => page[..bytes].copy_from_slice(&self.checked(number)?[..bytes]),
             Role::Tree(_) => {
-                let from = self.checked(number)?;
-                let Node { cells, structure, .. } = node_of(number, &from).ok_or_else(|| damaged(number))?;
+                let original = self.checked(number)?;
+                let Node { cells, structure, .. } = node_of(number, &original).ok_or_else(|| damaged(number))?;
                 for used in cells.iter().map(|cell| cell.bytes.clone()).chain(structure) {
-                    page[used.clone()].copy_from_slice(&from[used]);
+                    page[used.clone()].copy_from_slice(&original[used]);
                 }
+                // A key of an interior page may be the id of a deleted row. The highest id that exists in the child
+                // divides the rows in the same way, and reveals nothing.
                 for Cell { bytes, child, row_id, .. } in cells {
                     if let Some(&Role::Tree(Some(highest))) = child.and_then(|child| self.roles.get(child))
                         && row_id.is_some_and(|key| highest < key)
@@ -200,7 +222,7 @@ impl Image for Blank {
     }
 }
 
-/// Parses the usable bytes of a page. All ranges of the result lie within them.
+/// Parses the usable bytes of a b-tree's page; `None` if they are malformed. All ranges of the result lie in `page`.
 fn node_of(number: usize, page: &[u8]) -> Option<Node> {
     let head = if number == 1 { HEADER_BYTES } else { 0 };
     let kind = *page.get(head)?;
@@ -212,6 +234,7 @@ fn node_of(number: usize, page: &[u8]) -> Option<Node> {
     let end = pointers + 2 * number_at(page, head + 3, 2)?;
     let starts = page.get(pointers..end)?.as_chunks().0.iter();
     let cells = starts.map(|start| cell_at(page, kind, u16::from_be_bytes(*start).into())).collect::<Option<_>>()?;
+    // Free blocks form a list in ascending order. Only their four-byte heads are kept.
     let mut structure = Vec::new();
     let mut block = number_at(page, head + 1, 2)?;
     while block != 0 {
@@ -222,6 +245,7 @@ fn node_of(number: usize, page: &[u8]) -> Option<Node> {
     Some(Node { cells, rightmost, structure })
 }
 
+/// Parses the cell at offset `start` of a page of this `kind`; `None` if the cell is malformed.
 fn cell_at(page: &[u8], kind: u8, start: usize) -> Option<Cell> {
     let child = if matches!(kind, INDEX_INTERIOR | TABLE_INTERIOR) { Some(number_at(page, start, 4)?) } else { None };
     let mut at = start + child.map_or(0, |_| 4);
@@ -232,6 +256,7 @@ fn cell_at(page: &[u8], kind: u8, start: usize) -> Option<Cell> {
     if payload <= local_max {
         return (at + payload <= usable).then_some(Cell { bytes: start..at + payload, child, row_id, overflow: None });
     }
+    // The payload spills to overflow pages. The file format prescribes how much of it stays in the cell.
     let local_min = (usable - 12) * 32 / 255 - 23;
     let filling = local_min + (payload - local_min) % (usable - 4);
     let local = if filling <= local_max { filling } else { local_min };
@@ -244,6 +269,7 @@ fn number_at(page: &[u8], at: usize, bytes: usize) -> Option<usize> {
     Some(page.get(at..at + bytes)?.iter().fold(0, |number, byte| (number << 8) | usize::from(*byte)))
 }
 
+/// Reads one of SQLite's varints, and advances `at` past it. Its ninth byte, if any, contributes all eight bits.
 fn take_varint(page: &[u8], at: &mut usize) -> Option<i64> {
     let mut value = 0;
     for (count, byte) in page.get(*at..)?.iter().enumerate() {
@@ -259,16 +285,20 @@ fn take_varint(page: &[u8], at: &mut usize) -> Option<i64> {
     None
 }
 
-/// Overwrites the varint of a higher key. A negative one needs nine bytes; where there are fewer, 0 divides the same rows.
+/// Overwrites the varint of a higher key with `key`, padded to the same length. A negative key needs nine bytes. If the
+/// varint is shorter, 0 is written instead, which divides the rows in the same way.
 fn put_key(varint: &mut [u8], key: i64) {
     let mut rest = if varint.len() == 9 { key } else { key.max(0) };
     let last = varint.len() - 1;
     for (at, byte) in varint.iter_mut().enumerate().rev() {
-        (*byte, rest) = match at {
-            8 => (rest as u8, rest >> 8),
-            _ if at == last => (rest as u8 & 0x7f, rest >> 7),
-            _ => (rest as u8 | 0x80, rest >> 7),
-        };
+        if at == 8 {
+            *byte = rest as u8;
+            rest >>= 8;
+        } else {
+            let continuation_bit = if at == last { 0 } else { 0x80 };
+            *byte = (rest as u8 & 0x7f) | continuation_bit;
+            rest >>= 7;
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! [`Bundle`]: several states as one file for another host, with each chunk once and compressed. The sender never writes that
-//! file, and the receiver keeps it as a file of chunks.
+//! [`Bundle`]: several states as one file for another host, in which each chunk occurs once and is compressed. The
+//! sender produces the bytes on demand, and never writes the file. The receiver keeps it as a file of chunks.
 //!
 //! | bytes | what |
 //! |---|---|
@@ -33,7 +33,7 @@ type Labeled = [(u64, Arc<State>)];
 
 /// The file that has several states.
 pub struct Bundle {
-    /// All before the chunks.
+    /// Everything before the chunks: the id, the number of states, and their lists.
     head: Vec<u8>,
     runs: Vec<Run>,
     bytes: u64,
@@ -44,6 +44,7 @@ struct Run {
     /// The offset in the bundle.
     start: u64,
     state: Arc<State>,
+    /// The bytes in the state's file of chunks.
     stored: Range<u64>,
 }
 
@@ -55,14 +56,14 @@ impl Bundle {
         let mut bytes = HEAD_BYTES;
         for (at, (label, state)) in states.iter().enumerate() {
             id.update(&label.to_le_bytes()).update(&state.id);
-            let earlier = || states[..at].iter().map(|(_, state)| &state.list);
-            let own = state
+            let earlier_lists = || states[..at].iter().map(|(_, state)| &state.list);
+            let new_chunks = state
                 .list
                 .places
                 .iter()
                 .enumerate()
-                .filter(|(number, place)| same(earlier(), *number, place).is_none());
-            bytes += state.list.encoded_bytes() + own.map(|(_, place)| u64::from(place.bytes)).sum::<u64>();
+                .filter(|(number, place)| same(earlier_lists(), *number, place).is_none());
+            bytes += state.list.encoded_bytes() + new_chunks.map(|(_, place)| u64::from(place.bytes)).sum::<u64>();
         }
         (*id.finalize().as_bytes(), bytes)
     }
@@ -75,7 +76,8 @@ impl Bundle {
         let mut lists = Vec::<List>::new();
         let mut runs = Vec::<Run>::new();
         for (label, state) in states {
-            let moved = |(number, place): (usize, &Place)| {
+            // Returns a chunk's place in the bundle: that of an equal chunk of an earlier state, or else the end.
+            let place_in_bundle = |(number, place): (usize, &Place)| {
                 same(lists.iter(), number, place).unwrap_or_else(|| {
                     let start = bytes;
                     match runs.last_mut() {
@@ -88,11 +90,11 @@ impl Bundle {
                     Place { offset: start, ..*place }
                 })
             };
-            let places = state.list.places.iter().enumerate().map(moved).collect();
+            let places = state.list.places.iter().enumerate().map(place_in_bundle).collect();
             lists.push(List { file: *label, bytes: state.list.bytes, places });
         }
         for list in lists {
-            // A vector takes all bytes.
+            // Writing to a vector cannot fail.
             let _ = list.encode(&mut head);
         }
         Bundle { head, runs, bytes }
@@ -105,14 +107,15 @@ impl Bundle {
     /// If it cannot be read.
     pub fn is_intact(path: &Path, id: &[u8]) -> Result<bool, MachineFault> {
         let check = || {
-            let (found, lists) = read_head(path)?;
-            let states = lists.into_iter().map(|list| State::new(list, path.to_owned(), Arc::new(())));
+            let (stored_id, lists) = read_head(path)?;
+            let states = lists.into_iter().map(|(list, id)| State::new(list, id, path.to_owned(), Arc::new(())));
             let states = states.collect::<Result<Vec<_>, _>>()?;
             for (at, state) in states.iter().enumerate() {
-                let is_own = |number: &usize| !states[..at].iter().any(|earlier| earlier.shares(state, *number));
-                (0..state.chunks()).filter(is_own).try_for_each(|number| state.chunk(number).map(drop))?;
+                // Reading a chunk verifies its hash. One that an earlier state shares has been verified already.
+                let is_unverified = |number: &usize| !states[..at].iter().any(|earlier| earlier.shares(state, *number));
+                (0..state.chunks()).filter(is_unverified).try_for_each(|number| state.chunk(number).map(drop))?;
             }
-            Ok(found == id)
+            Ok(stored_id == id)
         };
         Ok(if_sound(check())? == Some(true))
     }
@@ -123,11 +126,11 @@ impl Bundle {
     ///
     /// If the file is no bundle, or a file cannot be written.
     pub fn unpack(path: &Path, store: &Store, path_of: impl Fn(u64) -> PathBuf) -> Result<(), MachineFault> {
-        let placed = |(list, _): (List, Id)| {
+        let with_path = |(list, _): (List, Id)| {
             let path = path_of(list.file);
             (list, path)
         };
-        store.adopt(path, read_head(path)?.1.into_iter().map(placed).collect())
+        store.adopt(path, read_head(path)?.1.into_iter().map(with_path).collect())
     }
 }
 
@@ -136,6 +139,7 @@ fn same<'a>(lists: impl Iterator<Item = &'a List>, number: usize, place: &Place)
     lists.filter_map(|list| list.places.get(number)).find(|other| other.hash == place.hash).copied()
 }
 
+/// Reads the id of a bundle, and the list of each of its states with that list's checksum.
 fn read_head(path: &Path) -> Result<(Id, Vec<(List, Id)>), MachineFault> {
     let read = || {
         let mut file = File::open(path)?;
@@ -165,9 +169,9 @@ impl Image for Bundle {
         }
         while !to.is_empty() {
             let next = self.runs.partition_point(|run| run.start <= offset);
-            let left = self.runs.get(next).map_or(self.bytes, |run| run.start) - offset;
+            let bytes_in_run = self.runs.get(next).map_or(self.bytes, |run| run.start) - offset;
             let part;
-            (part, to) = to.split_at_mut(left.min(to.len() as u64) as usize);
+            (part, to) = to.split_at_mut(bytes_in_run.min(to.len() as u64) as usize);
             match self.runs[..next].last() {
                 Some(run) => run.state.read_stored(run.stored.start + offset - run.start, part)?,
                 None => part.copy_from_slice(&self.head[offset as usize..][..part.len()]),

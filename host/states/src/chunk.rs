@@ -9,7 +9,8 @@ use zstd::bulk::{Compressor, Decompressor};
 /// The first 160 bits of the BLAKE3 of a chunk.
 pub type Hash = [u8; 20];
 
-/// Identifies the content of a chunk, on any host. Equal chunks have equal numbers, because a page's checksum covers its place.
+/// Identifies the content of a chunk, on any host. Equal chunks have equal numbers, because a page's checksum covers
+/// its page number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkId {
     /// Its place in the database, from 0.

@@ -1,42 +1,48 @@
-//! [`Effort`]: long work in steps. After each it writes to the disk, checks the free space, and may pause or stop.
+//! [`Effort`]: throttles long work on a machine's files. After every 512 KiB that it reads, the work may pause or be
+//! canceled. After every 512 KiB that it writes, those bytes are flushed, and the free disk space is checked.
 
 use std::{fs::File, path::Path};
 
 use telegraft_ports::{FaultKind, MachineFault, free_bytes};
 use telegraft_sqlite::{Background, files::file_fault};
 
-/// Bytes of a step. A sync of the log may wait for so many.
+/// Bytes between two pauses or flushes. An fsync of the log may have to wait until this many have reached the disk.
 const STEP_BYTES: usize = 512 << 10;
 
-/// The conditions of one piece of work.
+/// Paces one piece of long work, such as taking a snapshot. The work reports what it reads and writes.
 pub struct Effort<'a> {
+    /// Bytes of the disk that must stay free.
     left: u64,
+    /// Returns true when the work is canceled.
     stop: &'a dyn Fn() -> bool,
+    /// `None` if the work never pauses.
     background: Option<Background>,
+    /// Bytes read since the last pause.
     read: usize,
+    /// Bytes written since the last flush.
     written: usize,
 }
 
 impl<'a> Effort<'a> {
-    /// Work that gives way to clients, leaves `left` bytes of the disk free, and fails once `stop` returns true.
+    /// For work that yields to clients, keeps `reserve_bytes` of the disk free, and fails once `stop` returns true.
     #[must_use]
-    pub fn in_background(left: u64, stop: &'a dyn Fn() -> bool) -> Self {
-        Effort { left, stop, background: Some(Background::begin()), read: 0, written: 0 }
+    pub fn in_background(reserve_bytes: u64, stop: &'a dyn Fn() -> bool) -> Self {
+        Effort { left: reserve_bytes, stop, background: Some(Background::begin()), read: 0, written: 0 }
     }
 
-    /// Work for which a machine waits.
+    /// For work that a machine waits for. It never pauses, cannot be canceled, and may use all free disk space.
     #[must_use]
     pub fn at_once() -> Self {
         Effort { left: 0, stop: &|| false, background: None, read: 0, written: 0 }
     }
 
-    /// The same work, if it leaves `left` bytes of the disk free.
+    /// Makes the work fail instead of leaving less than `reserve_bytes` of the disk free.
     #[must_use]
-    pub fn leaving(self, left: u64) -> Self {
-        Effort { left, ..self }
+    pub fn leaving(self, reserve_bytes: u64) -> Self {
+        Effort { left: reserve_bytes, ..self }
     }
 
-    /// Counts bytes that were read.
+    /// Counts bytes that were read. After each full step, background work pauses, and cancellation is checked.
     ///
     /// # Errors
     ///
@@ -55,7 +61,8 @@ impl<'a> Effort<'a> {
         if (self.stop)() { Err(MachineFault::new("the work on the machine's state was stopped")) } else { Ok(()) }
     }
 
-    /// Counts bytes that were written. One sync of all would keep the disk from the log's syncs for long.
+    /// Counts bytes that were written to `file`, and flushes them after each full step. A single sync at the end would
+    /// occupy the disk for long, and delay the log's fsyncs. Fails if the disk's reserve is reached.
     pub(crate) fn has_written(&mut self, file: &File, path: &Path, bytes: usize) -> Result<(), MachineFault> {
         self.written += bytes;
         if self.written < STEP_BYTES {
@@ -82,14 +89,14 @@ impl<'a> Effort<'a> {
     }
 }
 
-/// Checks that the disk of `path` has room for `bytes`, and that `left` bytes stay free.
+/// Checks that the disk of `path` has room for `bytes`, and that `reserve_bytes` stay free.
 ///
 /// # Errors
 ///
-/// If it has not, or does not say.
-pub fn check_space(path: &Path, bytes: u64, left: u64) -> Result<(), MachineFault> {
+/// If the disk has too little room, or its free space cannot be determined.
+pub fn check_space(path: &Path, bytes: u64, reserve_bytes: u64) -> Result<(), MachineFault> {
     let free = free_bytes(path).map_err(|e| file_fault("find the free space for", path, e))?;
-    let needed = bytes.saturating_add(left);
+    let needed = bytes.saturating_add(reserve_bytes);
     if free >= needed {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! The parts of a file of chunks that no state uses. They are erased, so that no deleted row outlives its last state, and new
-//! chunks fill them. So no chunk is ever moved.
+//! The parts of a file of chunks that no state uses. They are erased, so that no deleted row outlives its last state,
+//! and new chunks fill them. So no chunk is ever moved.
 
 use std::{collections::BTreeSet, fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
@@ -13,6 +13,7 @@ const STEP_BYTES: u64 = 4 << 20;
 pub(crate) struct Used(Vec<Range<u64>>);
 
 impl Used {
+    /// Adds the places of a state's chunks.
     pub(crate) fn add(&mut self, list: &List) {
         for range in list.places.iter().map(|place| place.range()) {
             match self.0.last_mut() {
@@ -35,9 +36,10 @@ impl Used {
     }
 }
 
+/// The free space of a file of chunks.
 #[derive(Default)]
 pub(crate) struct Gaps {
-    /// The size and the offset of each.
+    /// The size and the offset of each gap before `end`.
     within: BTreeSet<(u64, u64)>,
     /// Nothing is used from here on.
     pub end: u64,
@@ -49,7 +51,7 @@ impl Gaps {
         Gaps { within: BTreeSet::new(), end }
     }
 
-    /// Takes the smallest gap that has room, or the end. Returns the offset.
+    /// Allocates `bytes` in the smallest gap that has room, or else at the end. Returns the offset.
     pub(crate) fn take(&mut self, bytes: u64) -> u64 {
         let Some(&(size, offset)) = self.within.range((bytes, 0)..).next() else {
             self.end += bytes;
@@ -62,7 +64,8 @@ impl Gaps {
         offset
     }
 
-    /// The gaps in a file of `bytes` that `erased` does not have, in their order.
+    /// The unused ranges of a file of `bytes` that are not among the gaps already `erased`, by ascending offset. The
+    /// last range is the file's unused tail, if it has one.
     pub(crate) fn without(&self, erased: &Gaps, bytes: u64) -> Vec<Range<u64>> {
         let new = self.within.difference(&erased.within).map(|(size, offset)| *offset..bytes.min(offset + size));
         let mut new: Vec<_> = new.chain(Some(self.end..bytes)).filter(|range| !range.is_empty()).collect();
@@ -82,6 +85,7 @@ pub(crate) fn erase(file: &File, range: &Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
+/// Punches a hole into the file. Returns false if that fails, as on a file system without holes.
 #[cfg(target_os = "linux")]
 fn punch(file: &File, offset: u64, bytes: u64) -> bool {
     use nix::fcntl::{FallocateFlags, fallocate};

@@ -1,4 +1,4 @@
-//! The images that are no states: plain files, and forks of overlays. Also opens any image for SQLite.
+//! Images other than states: plain files, and forks of overlays. Also opens any image for SQLite.
 
 use std::{
     fs::{self, File},
@@ -19,7 +19,8 @@ use telegraft_sqlite::{
 
 use crate::{effort::Effort, list::unreadable};
 
-/// An ordinary file. It must be no database that this process has open: closing it would release SQLite's locks.
+/// An ordinary file as an image. It must not be a database that this process has open, because closing any descriptor
+/// of a file releases SQLite's POSIX locks on it.
 pub struct Plain {
     file: File,
     path: PathBuf,
@@ -42,17 +43,17 @@ impl Plain {
     /// # Errors
     ///
     /// If the image cannot be read, or the file cannot be written.
-    pub fn write(image: &dyn Image, path: &Path, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+    pub fn write(image: &dyn Image, path: &Path, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
         let folder = path.parent().unwrap_or(path);
         let new = with_suffix(path, ".new");
         let failed = |error| file_fault("write", path, error);
         let mut file = File::create(&new).map_err(failed)?;
         let mut write = || {
-            effort.check_space(folder, image.bytes())?;
+            throttle.check_space(folder, image.bytes())?;
             for number in 0..image.chunks() {
                 file.write_all(&image.chunk(number)?).map_err(failed)?;
-                effort.has_written(&file, &new, CHUNK_BYTES)?;
-                effort.has_read(CHUNK_BYTES)?;
+                throttle.has_written(&file, &new, CHUNK_BYTES)?;
+                throttle.has_read(CHUNK_BYTES)?;
             }
             file.sync_all().and_then(|()| fs::rename(&new, path)).map_err(failed)
         };
@@ -88,6 +89,7 @@ pub(crate) fn by_chunks(
     Ok(())
 }
 
+/// An image that reads changed chunks from a file of its own, and all others from its base.
 struct Fork {
     base: Option<Arc<dyn Image>>,
     /// Has the chunks that are `changed`, and holes between them.
@@ -95,20 +97,21 @@ struct Fork {
     changed: Vec<bool>,
 }
 
-/// An image of a trial's commit that needs no pin. Copies only what differs from the image below its overlay, to an unnamed file.
+/// An image of a trial's commit that needs no pin. Copies only what differs from the image below its overlay, to an
+/// unnamed file.
 ///
 /// # Errors
 ///
 /// If the commit cannot be read, or the file cannot be written.
-pub fn fork(pinned: &Pinned, effort: &mut Effort<'_>) -> Result<Arc<dyn Image>, MachineFault> {
+pub fn fork(pinned: &Pinned, throttle: &mut Effort<'_>) -> Result<Arc<dyn Image>, MachineFault> {
     let path = with_suffix(pinned.file().path(), ".fork");
     let changed = pinned.changed_from_base();
     let failed = |error| file_fault("write", &path, error);
     let file = File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file)).map_err(failed)?;
     for number in (0..changed.len()).filter(|number| changed[*number]) {
         file.write_all_at(&pinned.chunk(number)?, number as u64 * CHUNK_BYTES as u64).map_err(failed)?;
-        effort.has_written(&file, pinned.file().path(), CHUNK_BYTES)?;
-        effort.has_read(CHUNK_BYTES)?;
+        throttle.has_written(&file, pinned.file().path(), CHUNK_BYTES)?;
+        throttle.has_read(CHUNK_BYTES)?;
     }
     Ok(Arc::new(Fork {
         base: pinned.file().base().cloned(),
@@ -124,8 +127,12 @@ impl Image for Fork {
 
     fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
         by_chunks(offset, to, |number, within, part| {
-            let base = self.base.as_deref().filter(|_| self.changed.get(number) == Some(&false));
-            base.unwrap_or(&self.own).read(number as u64 * CHUNK_BYTES as u64 + within as u64, part)
+            let offset = number as u64 * CHUNK_BYTES as u64 + within as u64;
+            let is_unchanged = self.changed.get(number) == Some(&false);
+            match &self.base {
+                Some(base) if is_unchanged => base.read(offset, part),
+                _ => self.own.read(offset, part),
+            }
         })
     }
 }
@@ -134,7 +141,7 @@ impl Image for Fork {
 pub struct Opened(Arc<Watched>);
 
 impl Opened {
-    /// Creates the path in `folder`, which is created too, within an existing one.
+    /// Creates the path in `folder`. Also creates `folder` if it is missing, but not its parent.
     ///
     /// # Errors
     ///
@@ -155,7 +162,7 @@ impl Opened {
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        // It has no data.
+        // The files hold no data, so it does little harm if they remain.
         let _ = remove_database(self.path());
     }
 }

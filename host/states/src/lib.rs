@@ -1,16 +1,17 @@
-//! The database at an index. A [`State`] is a list of compressed chunks with their hashes, which the states of a machine share.
-//! So taking one costs what has changed since the last. Snapshots, kept states, transfers and backups are built on this.
+//! The database at an index. A [`State`] is a list of compressed chunks with their hashes, which the states of a
+//! machine share. So taking one costs what has changed since the last. Snapshots, kept states, transfers and backups
+//! are built on this.
 //!
-//! Whatever has the bytes of a database is an [`Image`]: a state, a [`Pinned`] commit of the live file, or a [`Plain`] file.
-//! SQLite can [open](Opened) each of them without a copy.
+//! Whatever has the bytes of a database is an [`Image`]: a state, a [`Pinned`] commit of the live file, or a [`Plain`]
+//! file. SQLite can [open](Opened) each of them without a copy.
 //!
 //! | module | what it is |
 //! |---|---|
-//! | `effort` | how long work pauses, stops, and leaves disk space |
+//! | `throttle` | how long work pauses, stops, and leaves disk space |
 //! | [`chunk`] | the hash and the compression of a chunk |
 //! | `list` | the file of a state |
 //! | `images` | plain files, forks of overlays, and opening an image with SQLite |
-//! | `blank` | an image without the bytes of deleted rows |
+//! | `sanitize` | an image without the bytes of deleted rows |
 //! | `state` | reading a state, and mending it |
 //! | `gaps` | the unused parts of a file of chunks |
 //! | `store` | the states of one machine: taking one, and freeing what none needs |

@@ -35,7 +35,7 @@ const PLACES_PER_STEP: usize = 2_048;
 /// No file is larger.
 const OFFSET_MAX: u64 = 1 << 60;
 
-/// The checksum of a list, which also tells it from all others.
+/// The checksum of a list, which also serves as its identity.
 pub(crate) type Id = [u8; 32];
 
 /// Where a chunk is stored.
@@ -59,9 +59,13 @@ impl Place {
     }
 }
 
+/// The content of a state's file.
 pub(crate) struct List {
+    /// The number of the file that has the chunks. In a bundle, the state's label.
     pub file: u64,
+    /// The size of the database.
     pub bytes: u64,
+    /// The place of each chunk, by its number.
     pub places: Vec<Place>,
 }
 
@@ -79,22 +83,23 @@ impl List {
         (HEAD_BYTES + self.places.len() * PLACE_BYTES + size_of::<Id>()) as u64
     }
 
+    /// Writes the list in pieces of bounded size, and returns its checksum.
     pub(crate) fn encode(&self, to: &mut impl Write) -> io::Result<Id> {
         let mut hasher = blake3::Hasher::new();
-        let mut step = [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat();
+        let mut buffer = [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat();
         for place in &self.places {
-            step.extend_from_slice(&place.hash);
-            step.extend_from_slice(&place.offset.to_le_bytes());
-            step.extend_from_slice(&place.bytes.to_le_bytes());
-            if step.len() >= PLACES_PER_STEP * PLACE_BYTES {
-                hasher.update(&step);
-                to.write_all(&step)?;
-                step.clear();
+            buffer.extend_from_slice(&place.hash);
+            buffer.extend_from_slice(&place.offset.to_le_bytes());
+            buffer.extend_from_slice(&place.bytes.to_le_bytes());
+            if buffer.len() >= PLACES_PER_STEP * PLACE_BYTES {
+                hasher.update(&buffer);
+                to.write_all(&buffer)?;
+                buffer.clear();
             }
         }
-        let id = *hasher.update(&step).finalize().as_bytes();
-        step.extend_from_slice(&id);
-        to.write_all(&step).map(|()| id)
+        let id = *hasher.update(&buffer).finalize().as_bytes();
+        buffer.extend_from_slice(&id);
+        to.write_all(&buffer).map(|()| id)
     }
 
     /// Reads a list, and nothing after it.
@@ -107,10 +112,10 @@ impl List {
             List { file: u64::from_le_bytes(head[1]), bytes: u64::from_le_bytes(head[2]), places: Vec::new() };
         let count = list.bytes.div_ceil(CHUNK_BYTES as u64) as usize;
         while head[0] == MAGIC && list.places.len() < count {
-            let mut step = vec![0; (count - list.places.len()).min(PLACES_PER_STEP) * PLACE_BYTES];
-            from.read_exact(&mut step)?;
-            hasher.update(&step);
-            for encoded in step.chunks(PLACE_BYTES) {
+            let mut buffer = vec![0; (count - list.places.len()).min(PLACES_PER_STEP) * PLACE_BYTES];
+            from.read_exact(&mut buffer)?;
+            hasher.update(&buffer);
+            for encoded in buffer.chunks(PLACE_BYTES) {
                 list.places.push(Place::decode(encoded).ok_or(io::ErrorKind::InvalidData)?);
             }
         }
@@ -153,7 +158,7 @@ pub(crate) fn damaged(path: &Path, why: &str) -> MachineFault {
     MachineFault::new(format!("{} is damaged: {why}", path.display())).of_kind(FaultKind::Damaged)
 }
 
-/// The fault of a file that a state needs.
+/// Converts an error of reading a file that a state needs. A missing, short or corrupt file counts as damaged.
 pub(crate) fn unreadable(path: &Path, error: io::Error) -> MachineFault {
     match error.kind() {
         io::ErrorKind::NotFound => damaged(path, "it is missing"),
@@ -163,7 +168,8 @@ pub(crate) fn unreadable(path: &Path, error: io::Error) -> MachineFault {
     }
 }
 
-/// Reads from a file that a state needs. What the disk fails to read three times is damaged, as by a bad sector.
+/// Reads from a file that a state needs, with retries after `EIO`. If the third attempt fails with `EIO` too, the file
+/// counts as damaged, as by a bad sector.
 pub(crate) fn patiently<T>(path: &Path, read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
     with_retries(read).map_err(|error| {
         if is_disk_error(&error) { damaged(path, "the disk cannot read it") } else { unreadable(path, error) }
@@ -184,7 +190,7 @@ fn is_disk_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::EIO as i32)
 }
 
-/// `None` in place of something that is damaged or missing.
+/// Turns the fault of a damaged or missing file into `Ok(None)`. Other faults remain errors.
 pub(crate) fn if_sound<T>(read: Result<T, MachineFault>) -> Result<Option<T>, MachineFault> {
     match read {
         Err(fault) if fault.kind == FaultKind::Damaged => Ok(None),

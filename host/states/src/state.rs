@@ -29,18 +29,16 @@ pub struct State {
     path: PathBuf,
     /// The chunk that was read last, with its number. SQLite reads a page at a time.
     last: Mutex<Option<(usize, Vec<u8>)>>,
-    /// The store's flag for garbage, if chunks were spared only for this value.
+    /// The store's flag that asks for a sweep. A sweep puts it here if no list on the disk names this state any more,
+    /// so that its chunks were kept only because it is open. Dropping the state then raises the flag.
     pub(crate) spares: OnceLock<Arc<AtomicBool>>,
-    /// The store, which alone knows that this state is open.
+    /// Keeps the store alive. Only the store knows that this state is open, and a new one would free its chunks.
     _store: Arc<dyn Send + Sync>,
 }
 
 impl State {
-    pub(crate) fn new(
-        (list, id): (List, Id),
-        path: PathBuf,
-        store: Arc<dyn Send + Sync>,
-    ) -> Result<State, MachineFault> {
+    /// Opens the file of chunks at `path`, for the state with this list and checksum.
+    pub(crate) fn new(list: List, id: Id, path: PathBuf, store: Arc<dyn Send + Sync>) -> Result<State, MachineFault> {
         let file = File::options().read(true).write(true).open(&path).map_err(|e| unreadable(&path, e))?;
         Ok(State { list, id, file, path, last: Mutex::default(), spares: OnceLock::new(), _store: store })
     }
@@ -79,8 +77,9 @@ impl State {
         self.path == other.path && self.list.places.get(number) == other.list.places.get(number)
     }
 
-    /// Writes a chunk that it [has](State::has) again, for all states that share it. Returns false if its stored form does not
-    /// fit, as may be with another version of Zstandard.
+    /// Overwrites a damaged chunk in place, which mends all states that share it. `chunk` must be the
+    /// [right content](State::has). Returns false, and writes nothing, if it compresses to another size than the
+    /// original did, as it may with another version of Zstandard.
     pub(crate) fn mend(&self, number: usize, chunk: &[u8]) -> Result<bool, MachineFault> {
         let stored = chunk::pack(chunk)?;
         let Some(place) = self.list.places.get(number).filter(|place| place.bytes as usize == stored.len()) else {
@@ -111,10 +110,13 @@ impl Image for State {
     fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
         let mut last = self.last.lock();
         by_chunks(offset, to, |number, within, part| {
-            let known = last.take().filter(|(known, _)| *known == number);
-            let (_, chunk) = last.insert(known.map_or_else(|| self.chunk(number).map(|chunk| (number, chunk)), Ok)?);
-            let found = chunk.get(within..within + part.len());
-            part.copy_from_slice(found.ok_or_else(|| damaged(&self.path, "a page lies beyond the end of a state"))?);
+            let chunk = match last.take() {
+                Some((cached_number, chunk)) if cached_number == number => chunk,
+                _ => self.chunk(number)?,
+            };
+            let (_, chunk) = last.insert((number, chunk));
+            let bytes = chunk.get(within..within + part.len());
+            part.copy_from_slice(bytes.ok_or_else(|| damaged(&self.path, "a page lies beyond the end of a state"))?);
             Ok(())
         })
     }

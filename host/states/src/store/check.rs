@@ -1,5 +1,5 @@
-//! Finds damaged chunks, and mends them from their [copies](super::copies). One such chunk harms all states that share it, and each
-//! later state would inherit it.
+//! Scrubbing: finds damaged chunks, and mends them from their [copies](super::copies). A damaged chunk harms all states
+//! that share it, and each later state would inherit it.
 
 use std::{collections::BTreeSet, ops::Range, path::PathBuf, sync::Arc};
 
@@ -14,32 +14,33 @@ use crate::{effort::Effort, list::if_sound, state::State};
 pub struct Checked {
     /// Number of damaged chunks that were written again.
     pub mended: usize,
-    /// The states that remain damaged, by their places among those that were given.
+    /// The states that remain damaged, as indexes into the slice that was given.
     pub damaged: BTreeSet<usize>,
-    /// Whether the database has changed unseen, as by another program. Then the next state compares all of it.
+    /// Whether a chunk of the database has changed although no write was recorded, as by another program. The next
+    /// state then compares all chunks.
     pub has_missed_writes: bool,
 }
 
 impl Store {
-    /// Reads these `chunks` of the states, of the newest one, and of the `live` database. Each stored chunk is read once.
-    /// Mends a damaged one from the database or from any of the machine's states.
+    /// Reads these `chunks` of the states, of the newest one, and of the `live` database. Each stored chunk is read
+    /// once. Mends a damaged one from the database or from any of the machine's states.
     ///
     /// # Errors
     ///
-    /// If a file cannot be read or written, or the live database is damaged. Such a database is about to be replaced, so all later
-    /// chunks are first checked and mended too.
+    /// If a file cannot be read or written, or the live database is damaged. Such a database is about to be replaced,
+    /// so all later chunks are first checked and mended too.
     pub fn check(
         self: &Arc<Self>,
         states: &[Arc<State>],
         live: Option<&Pinned>,
         chunks: Range<usize>,
-        effort: &mut Effort<'_>,
+        throttle: &mut Effort<'_>,
     ) -> Result<Checked, MachineFault> {
-        self.check_with(states, live, &[], chunks, effort)
+        self.check_with(states, live, &[], chunks, throttle)
     }
 
-    /// Like [`Store::check`], but also takes chunks from these `databases` and their WALs, which may be damaged or missing. No
-    /// connection of this process may have them open.
+    /// Like [`Store::check`], but also takes chunks from these `databases` and their WALs, which may be damaged or
+    /// missing. No connection of this process may have them open.
     ///
     /// # Errors
     ///
@@ -50,56 +51,64 @@ impl Store {
         live: Option<&Pinned>,
         databases: &[PathBuf],
         chunks: Range<usize>,
-        effort: &mut Effort<'_>,
+        throttle: &mut Effort<'_>,
     ) -> Result<Checked, MachineFault> {
         let copies = Copies::new(self, live, databases);
         let base = live.map(|live| self.base_of(live)).transpose()?.flatten();
-        let all: Vec<&State> = states.iter().chain(base.as_ref().map(|base| &base.state)).map(Arc::as_ref).collect();
-        let end = all.iter().map(|state| state.chunks()).chain(live.map(Image::chunks)).max().unwrap_or(0);
-        let mut checked = Checked::default();
+        let all_states: Vec<&State> =
+            states.iter().chain(base.as_ref().map(|base| &base.state)).map(Arc::as_ref).collect();
+        let end = all_states.iter().map(|state| state.chunks()).chain(live.map(Image::chunks)).max().unwrap_or(0);
+        let mut report = Checked::default();
+        // Whether the next state could inherit a chunk that remains damaged.
         let mut would_spread = false;
         let mut live_fault = None;
         for number in chunks.start..end {
+            // Once the live database has proved damaged, the work continues past the requested range. The database
+            // is about to be replaced, and this is the last chance to mend chunks from it.
             if number >= chunks.end && live_fault.is_none() {
                 break;
             }
-            let now = match live.map(|live| live.chunk(number)).transpose() {
+            let live_chunk = match live.map(|live| live.chunk(number)).transpose() {
                 Err(fault) if !live.is_some_and(Pinned::has_ended) => {
                     live_fault.get_or_insert(fault);
                     None
                 }
-                now => now?,
+                live_chunk => live_chunk?,
             };
-            if let Some((base, now)) = base.as_ref().zip(now.as_ref()) {
-                checked.has_missed_writes |= base.is_unchanged(number) && !base.state.has(number, now);
+            if let Some((base, live_chunk)) = base.as_ref().zip(live_chunk.as_ref()) {
+                report.has_missed_writes |= base.is_unchanged(number) && !base.state.has(number, live_chunk);
             }
-            for (at, state) in all.iter().enumerate() {
-                if all[..at].iter().any(|earlier| earlier.shares(state, number)) {
+            for (at, state) in all_states.iter().enumerate() {
+                if all_states[..at].iter().any(|earlier| earlier.shares(state, number)) {
                     continue;
                 }
-                effort.has_read(CHUNK_BYTES)?;
+                throttle.has_read(CHUNK_BYTES)?;
+                // Reading a chunk verifies its hash.
                 if if_sound(state.chunk(number))?.is_some() {
                     continue;
                 }
-                let same = now.as_ref().filter(|now| state.has(number, now));
-                let copy = same.cloned().or_else(|| copies.find(state, number));
+                let matching_live_chunk = live_chunk.as_ref().filter(|live_chunk| state.has(number, live_chunk));
+                let copy = matching_live_chunk.cloned().or_else(|| copies.find(state, number));
+                // The chunk stays damaged if there is no copy, or if the copy does not fit into its place.
                 if copy.map_or(Ok(false), |copy| state.mend(number, &copy))? {
-                    checked.mended += 1;
+                    report.mended += 1;
                 } else {
-                    would_spread |= same.is_some() || now.is_none();
-                    checked.damaged.extend((at..states.len()).filter(|other| all[*other].shares(state, number)));
+                    would_spread |= matching_live_chunk.is_some() || live_chunk.is_none();
+                    report.damaged.extend((at..states.len()).filter(|other| all_states[*other].shares(state, number)));
                 }
             }
         }
-        if checked.mended > 0 {
-            all.iter().try_for_each(|state| state.sync())?;
+        if report.mended > 0 {
+            all_states.iter().try_for_each(|state| state.sync())?;
         }
-        if let Some(live) = live.filter(|_| checked.has_missed_writes) {
+        if report.has_missed_writes
+            && let Some(live) = live
+        {
             live.file().forget();
         }
         if would_spread {
             self.begin_anew()?;
         }
-        live_fault.map_or(Ok(checked), Err)
+        live_fault.map_or(Ok(report), Err)
     }
 }

@@ -1,8 +1,8 @@
-//! [`Copies`]: finds the content of a damaged chunk in whatever else a machine has on this disk. No source is trusted, or has to be
-//! whole: a candidate counts only if it has the hash that the state's list names.
+//! [`Copies`]: finds the content of a damaged chunk in whatever else a machine has on this disk. No source is trusted,
+//! or has to be whole: a candidate counts only if it has the hash that the state's list names.
 //!
-//! A chunk has four pages, and each may come from another source. So a database and a state that are damaged in the same chunk
-//! can still give one sound copy.
+//! A chunk has four pages, and each may come from another source. So a database and a state that are damaged in the
+//! same chunk can still give one sound copy.
 
 use std::{
     cell::OnceCell,
@@ -22,7 +22,8 @@ use crate::{
 
 const PAGE_BYTES: usize = 4_096;
 const PAGES_PER_CHUNK: usize = CHUNK_BYTES / PAGE_BYTES;
-/// Bytes of a WAL before its first frame, and before the page in each frame (<https://www.sqlite.org/fileformat2.html#walformat>).
+/// Bytes of a WAL before its first frame, and before the page in each frame
+/// (<https://www.sqlite.org/fileformat2.html#walformat>).
 const WAL_HEAD_BYTES: usize = 32;
 const FRAME_HEAD_BYTES: usize = 24;
 /// Maximum number of mixtures of pages that are tried for one chunk, which takes some milliseconds.
@@ -79,8 +80,8 @@ impl<'c> Copies<'c> {
         self.assemble(&state.chunk_id(number)?, &damaged_content, |other| !other.shares(state, number))
     }
 
-    /// Assembles a chunk from the pages of a `candidate`, which may be empty, and those of the sources. Of the states, reads only
-    /// those for which `is_source` is true.
+    /// Assembles a chunk from the pages of a `candidate`, which may be empty, and those of the sources. Of the states,
+    /// reads only those for which `is_source` is true.
     pub(super) fn assemble(
         &self,
         id: &ChunkId,
@@ -192,8 +193,8 @@ impl Page {
     }
 }
 
-/// Writes the pages over each other in their order, until the chunk is the wanted one. That tries the whole chunk of each source,
-/// and each version that a WAL has had.
+/// Writes the pages over each other in their order, until the chunk is the wanted one. That tries the whole chunk of
+/// each source, and each version that a WAL has had.
 fn in_order(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut chunk = vec![0; length];
     for page in pages {
@@ -209,10 +210,10 @@ fn in_order(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -
 fn mixed(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut versions: Vec<Vec<&Page>> = vec![Vec::new(); length.div_ceil(PAGE_BYTES)];
     for &page in pages {
-        if let Some(known) = versions.get_mut(page.place)
-            && !known.iter().any(|version| version.content == page.content)
+        if let Some(page_versions) = versions.get_mut(page.place)
+            && !page_versions.iter().any(|version| version.content == page.content)
         {
-            known.push(page);
+            page_versions.push(page);
         }
     }
     let mixtures = versions.iter().map(Vec::len).fold(1, usize::saturating_mul);

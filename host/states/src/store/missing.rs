@@ -19,11 +19,11 @@ impl Store {
     /// # Errors
     ///
     /// If a file cannot be read, or the work is stopped.
-    pub fn damaged_chunks(states: &[Arc<State>], effort: &Effort<'_>) -> Result<BTreeSet<ChunkId>, MachineFault> {
+    pub fn damaged_chunks(states: &[Arc<State>], throttle: &Effort<'_>) -> Result<BTreeSet<ChunkId>, MachineFault> {
         let mut damaged_ids = BTreeSet::new();
         for (at, state) in states.iter().enumerate() {
             for number in 0..state.chunks() {
-                effort.check_stop()?;
+                throttle.check_stop()?;
                 let was_read = states[..at].iter().any(|earlier| earlier.shares(state, number));
                 if !was_read && if_sound(state.chunk(number))?.is_none() {
                     damaged_ids.extend(state.chunk_id(number));
@@ -33,8 +33,8 @@ impl Store {
         Ok(damaged_ids)
     }
 
-    /// The content of each of these chunks, if it is in one of the machine's states, in the `live` database, or in the closed
-    /// `databases`. All of them may be damaged elsewhere.
+    /// The content of each of these chunks, if it is in one of the machine's states, in the `live` database, or in the
+    /// closed `databases`. All of them may be damaged elsewhere.
     #[must_use]
     pub fn find_chunks(
         self: &Arc<Self>,
@@ -46,8 +46,8 @@ impl Store {
         ids.iter().map(|id| sources.assemble(id, &[], |_| true)).collect()
     }
 
-    /// Mends chunks of these states from `copies`, and returns those that are sound now. If a copy has only some of the right pages,
-    /// the others may come from the machine's states or from the closed `databases`.
+    /// Mends chunks of these states from `copies`, and returns those that are sound now. If a copy has only some of the
+    /// right pages, the others may come from the machine's states or from the closed `databases`.
     ///
     /// # Errors
     ///

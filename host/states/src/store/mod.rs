@@ -1,13 +1,14 @@
-//! [`Store`]: the states of one machine. A state's list is a file `*.state` anywhere in the machine's folder. It may be linked,
-//! moved and removed like a copy of the database. The folder `states` has the rest:
+//! [`Store`]: the states of one machine. A state's list is a file `*.state` anywhere in the machine's folder. It may be
+//! linked, moved and removed like a copy of the database. The folder `states` has the rest:
 //!
 //! | file | what |
 //! |---|---|
 //! | `chunks-N` | chunks, one after the other. A state that is compared with no other begins a new file |
 //! | `newest.state` | the state with which the next one is compared |
 //!
-//! Nothing counts references. A *sweep* reads all lists, and frees what neither they nor the open states use. Chunks are synced
-//! before their list gets its name, and a list's removal is synced before its chunks are freed. So a crash only leaves garbage.
+//! Nothing counts references. A *sweep* reads all lists, and frees what neither they nor the open states use. Chunks
+//! are synced before their list gets its name, and a list's removal is synced before its chunks are freed. So a crash
+//! only leaves garbage.
 
 mod check;
 mod copies;
@@ -48,7 +49,7 @@ pub const EXTENSION: &str = "state";
 const FOLDER: &str = "states";
 const CHUNKS_PREFIX: &str = "chunks-";
 const NEWEST_FILE: &str = "newest.state";
-/// Interval at which work that waits for other work looks whether it must stop.
+/// Interval at which work that waits for the store's lock checks whether it is canceled.
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The stores of this process, by their machines' folders.
@@ -72,19 +73,28 @@ pub struct Store {
     files: Mutex<Files>,
     /// Locked for writing while a sweep looks for lists, and for reading while one is opened or gets another name.
     names: RwLock<()>,
+    /// The states that are open. A sweep keeps their chunks, even if their lists are removed.
     open: Mutex<Vec<Weak<State>>>,
     taken: Mutex<Option<Compared>>,
+    /// Whether a sweep may find something to free.
     has_garbage: Arc<AtomicBool>,
 }
 
 impl Store {
-    /// The store of the machine in this folder. A process must always spell that alike.
+    /// Returns the one store of the machine in this folder. Stores are looked up by path, so a process must always
+    /// spell the path in the same way.
     #[must_use]
     pub fn of(machine: &Path) -> Arc<Store> {
         let mut all = ALL.lock();
         all.get(machine).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let (files, names, open, taken, has_garbage) = Default::default();
-            let store = Arc::new(Store { machine: machine.to_owned(), files, names, open, taken, has_garbage });
+            let store = Arc::new(Store {
+                machine: machine.to_owned(),
+                files: Mutex::default(),
+                names: RwLock::default(),
+                open: Mutex::default(),
+                taken: Mutex::default(),
+                has_garbage: Arc::default(),
+            });
             all.insert(machine.to_owned(), Arc::downgrade(&store));
             store
         })
@@ -98,29 +108,31 @@ impl Store {
     pub fn open(self: &Arc<Self>, path: &Path) -> Result<Arc<State>, MachineFault> {
         self.moving(|| {
             let (list, id) = List::load(path)?;
-            // Most lists have several names, and a large one takes megabytes.
-            let same =
+            // Most lists have several names, and a large one takes megabytes of memory. So an open one is reused.
+            let already_open =
                 self.open.lock().iter().filter_map(Weak::upgrade).find(|state| state.id == id && state.has_file());
-            same.map_or_else(|| self.register((list, id)), Ok)
+            already_open.map_or_else(|| self.register(list, id), Ok)
         })
     }
 
-    fn register(self: &Arc<Self>, list: (List, Id)) -> Result<Arc<State>, MachineFault> {
-        let path = self.chunks_path(list.0.file);
-        let state = Arc::new(State::new(list, path, self.clone())?);
+    /// Opens the state of a list, and records it as open, so that sweeps keep its chunks.
+    fn register(self: &Arc<Self>, list: List, id: Id) -> Result<Arc<State>, MachineFault> {
+        let path = self.chunks_path(list.file);
+        let state = Arc::new(State::new(list, id, path, self.clone())?);
         let mut open = self.open.lock();
         open.retain(|state| state.strong_count() > 0);
         open.push(Arc::downgrade(&state));
         Ok(state)
     }
 
-    /// Runs code that links or renames lists, or their folders. Otherwise a sweep could miss them in both places.
+    /// Runs code that links or renames lists, or their folders, while no sweep searches for lists. A sweep could
+    /// otherwise miss a list in both its old and its new place, and free its chunks.
     pub fn moving<T>(&self, run: impl FnOnce() -> T) -> T {
         let _no_sweep = self.names.read_recursive();
         run()
     }
 
-    /// Moves a list to where the next state is compared with it.
+    /// Renames the list at `path` to `newest.state`, so that the next state is compared with it and shares its chunks.
     ///
     /// # Errors
     ///
@@ -131,7 +143,7 @@ impl Store {
         moved.map_err(|e| file_fault("rename", path, e))
     }
 
-    /// Has the next state share no chunk with the earlier ones.
+    /// Forgets the newest state, so that the next one begins a new file, and shares no chunk with earlier states.
     ///
     /// # Errors
     ///
@@ -191,9 +203,10 @@ impl Store {
         Ok(entries(&self.folder())?.into_iter().filter_map(number).collect())
     }
 
-    fn lock(&self, effort: &Effort<'_>) -> Result<MutexGuard<'_, Files>, MachineFault> {
+    /// Waits for the lock on the files of chunks. Fails if the work is canceled meanwhile.
+    fn lock(&self, throttle: &Effort<'_>) -> Result<MutexGuard<'_, Files>, MachineFault> {
         loop {
-            effort.check_stop()?;
+            throttle.check_stop()?;
             if let Some(files) = self.files.try_lock_for(STOP_INTERVAL) {
                 return Ok(files);
             }
@@ -201,7 +214,7 @@ impl Store {
     }
 }
 
-/// The entries of a folder, which may be missing, by their names.
+/// The entries of a folder, sorted by name. A missing folder has none.
 fn entries(folder: &Path) -> Result<Vec<fs::DirEntry>, MachineFault> {
     let mut entries: Vec<_> = match fs::read_dir(folder).and_then(Iterator::collect) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -1,5 +1,5 @@
-//! Frees the chunks that no state uses. While the disk cannot read one of the lists, it is unknown which chunks those are. Then
-//! nothing is freed, and new chunks go to the end of their file.
+//! Frees the chunks that no state uses. While the disk cannot read one of the lists, it is unknown which chunks those
+//! are. Then nothing is freed, and new chunks go to the end of their file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,12 @@ use crate::{
     list::{Id, List, Loaded},
 };
 
-/// What states need.
+/// What a sweep must keep: the chunks of all lists in the machine's folder, and those of the open states.
 #[derive(Default)]
 struct Found {
+    /// By the number of a file of chunks.
     used: BTreeMap<u64, Used>,
+    /// The lists that were read from the disk.
     lists: BTreeSet<Id>,
     /// The folders from which lists may have been removed.
     folders: Vec<PathBuf>,
@@ -33,7 +35,7 @@ struct Found {
     unreadable: Option<MachineFault>,
 }
 
-/// How a sweep has ended, if it has left the gaps of the files known.
+/// How a sweep has ended. In both cases the store knows afterwards where new chunks may be written.
 pub(super) enum Swept {
     Completely,
     /// It has freed nothing, because a list could not be read.
@@ -41,6 +43,7 @@ pub(super) enum Swept {
 }
 
 impl Found {
+    /// Adds the lists in a folder and in its subfolders. A list with several names is decoded only once.
     fn add_folder(&mut self, folder: &Path) -> Result<(), MachineFault> {
         self.folders.push(folder.to_owned());
         for entry in entries(folder)? {
@@ -65,7 +68,8 @@ impl Found {
         Ok(())
     }
 
-    /// Makes the removal of lists durable, once. One that returned after a power loss would name the places of other chunks.
+    /// Makes the removal of lists durable; later calls do nothing. This must precede the freeing of their chunks: a
+    /// removed list that came back after a power loss would point to places that hold other chunks by then.
     fn sync(&mut self) -> Result<(), MachineFault> {
         // A folder that is removed meanwhile is covered by its parent, which comes later.
         self.folders
@@ -75,7 +79,7 @@ impl Found {
     }
 }
 
-/// The checksum at the end of a list. Most lists have several names.
+/// Reads only the checksum at the end of a list's file, to recognize a list that was seen under another name.
 fn id_of(path: &Path) -> Option<Id> {
     let file = File::open(path).ok()?;
     let mut id = Id::default();
@@ -89,8 +93,8 @@ impl Store {
     /// # Errors
     ///
     /// If a file cannot be read or written.
-    pub fn sweep(&self, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
-        match self.sweep_locked(&mut *self.lock(effort)?, effort)? {
+    pub fn sweep(&self, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
+        match self.sweep_locked(&mut *self.lock(throttle)?, throttle)? {
             Swept::Completely => Ok(()),
             Swept::NotAtAll(fault) => Err(fault),
         }
@@ -102,20 +106,21 @@ impl Store {
         self.files.is_locked()
     }
 
-    /// An unreadable list is no error here, and does not count as garbage. It must not hold up the new snapshot that replaces it.
-    pub(super) fn sweep_locked(&self, files: &mut Files, effort: &mut Effort<'_>) -> Result<Swept, MachineFault> {
+    /// Sweeps, with the store's lock held. An unreadable list is not an error here, and does not ask for another sweep,
+    /// because it must not hold up the new snapshot that replaces it.
+    pub(super) fn sweep_locked(&self, files: &mut Files, throttle: &mut Effort<'_>) -> Result<Swept, MachineFault> {
         self.has_garbage.store(false, SeqCst);
-        let swept = self.find().and_then(|mut found| match found.unreadable.take() {
-            None => self.free(found, files, effort).map(|()| Swept::Completely),
-            Some(fault) => self.spare_all(found, files).map(|()| Swept::NotAtAll(fault)),
+        let outcome = self.find().and_then(|mut live_set| match live_set.unreadable.take() {
+            None => self.free(live_set, files, throttle).map(|()| Swept::Completely),
+            Some(fault) => self.spare_all(live_set, files).map(|()| Swept::NotAtAll(fault)),
         });
-        swept.inspect_err(|_| self.note_garbage())
+        outcome.inspect_err(|_| self.note_garbage())
     }
 
-    /// Takes all bytes of all files of chunks for used.
-    fn spare_all(&self, found: Found, files: &mut Files) -> Result<(), MachineFault> {
+    /// Treats every byte of every file of chunks as used, so that new chunks are only appended.
+    fn spare_all(&self, live_set: Found, files: &mut Files) -> Result<(), MachineFault> {
         let mut ends: BTreeMap<u64, u64> =
-            found.used.into_iter().map(|(number, used)| (number, used.into_gaps().end)).collect();
+            live_set.used.into_iter().map(|(number, used)| (number, used.into_gaps().end)).collect();
         for number in self.numbers()? {
             let path = self.chunks_path(number);
             let bytes = fs::metadata(&path).map_err(|e| file_fault("read the size of", &path, e))?.len();
@@ -128,34 +133,43 @@ impl Store {
 
     fn find(&self) -> Result<Found, MachineFault> {
         let _nothing_moves = self.names.write();
-        let mut found = Found::default();
-        found.add_folder(&self.machine)?;
+        let mut live_set = Found::default();
+        live_set.add_folder(&self.machine)?;
         let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
-        for state in open.iter().filter(|state| !found.lists.contains(&state.id)) {
+        // An open state keeps its chunks although its list is gone. Dropping it asks for the next sweep.
+        for state in open.iter().filter(|state| !live_set.lists.contains(&state.id)) {
             state.spares.get_or_init(|| self.has_garbage.clone());
-            found.used.entry(state.list.file).or_default().add(&state.list);
+            live_set.used.entry(state.list.file).or_default().add(&state.list);
         }
-        Ok(found)
+        Ok(live_set)
     }
 
-    fn free(&self, mut found: Found, files: &mut Files, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+    /// Removes the files that no state uses, and erases the new gaps of the others. `files` has the gaps that earlier
+    /// sweeps erased, and gets the present ones.
+    fn free(&self, mut live_set: Found, files: &mut Files, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
         let mut erased = std::mem::take(files);
         let used: Files =
-            std::mem::take(&mut found.used).into_iter().map(|(file, used)| (file, used.into_gaps())).collect();
+            std::mem::take(&mut live_set.used).into_iter().map(|(file, used)| (file, used.into_gaps())).collect();
         for number in self.numbers()? {
             let path = self.chunks_path(number);
             let failed = |error| file_fault("free space in", &path, error);
             let Some(gaps) = used.get(&number) else {
-                found.sync()?;
+                live_set.sync()?;
                 fs::remove_file(&path).map_err(failed)?;
                 continue;
             };
             let file = File::options().write(true).open(&path).map_err(failed)?;
             let bytes = file.metadata().map_err(failed)?.len();
             for range in gaps.without(&erased.remove(&number).unwrap_or_default(), bytes) {
-                found.sync()?;
-                if range.start == gaps.end { file.set_len(gaps.end) } else { erase(&file, &range) }.map_err(failed)?;
-                effort.has_read(CHUNK_BYTES)?;
+                live_set.sync()?;
+                let is_tail = range.start == gaps.end;
+                if is_tail {
+                    file.set_len(gaps.end).map_err(failed)?;
+                } else {
+                    erase(&file, &range).map_err(failed)?;
+                }
+                // Nothing was read. Counting a chunk lets the work pause and be canceled.
+                throttle.has_read(CHUNK_BYTES)?;
             }
         }
         *files = used;

@@ -1,5 +1,5 @@
-//! Adds states to a store. A chunk is shared with an earlier state if that has the same bytes at the same offset: a page's
-//! checksum depends on its number, so no other one could be equal.
+//! Adds states to a store. A chunk is shared with an earlier state if that has the same bytes at the same offset: a
+//! page's checksum depends on its number, so no other one could be equal.
 
 use std::{
     fs::{self, File},
@@ -30,7 +30,8 @@ pub(super) struct Base {
 }
 
 impl Base {
-    /// Whether a chunk is known to be the same. The last one of either state may have another size.
+    /// Whether a chunk is known to be the same in both states, without reading it. That never holds for the last chunk
+    /// of either state, whose size may differ.
     pub(super) fn is_unchanged(&self, number: usize) -> bool {
         let is_known = |changed: &Vec<bool>| number + 1 < changed.len().min(self.state.chunks()) && !changed[number];
         self.changed.as_ref().is_some_and(is_known)
@@ -38,8 +39,8 @@ impl Base {
 }
 
 impl Store {
-    /// Takes the state of a commit, and gives its list the further name `to`. Reads only what has changed since the last one, if
-    /// that is known, and writes only what differs.
+    /// Stores a commit as the newest state. If `to` is given, its list gets that name too. Reads only the chunks that
+    /// were written since the last state, if those are known, and writes only the chunks that differ.
     ///
     /// # Errors
     ///
@@ -48,19 +49,20 @@ impl Store {
         self: &Arc<Self>,
         pinned: &Pinned,
         to: Option<&Path>,
-        effort: &mut Effort<'_>,
+        throttle: &mut Effort<'_>,
     ) -> Result<Arc<State>, MachineFault> {
-        let mut files = self.lock(effort)?;
+        let mut files = self.lock(throttle)?;
         let base = self.base_of(pinned)?;
-        let list = self.write(&mut files, pinned, base, effort)?;
+        let list = self.write(&mut files, pinned, base, throttle)?;
         let id = match to {
             Some(to) => list.save(to).and_then(|id| self.link_newest(to).map(|()| id)),
             None => list.save(&self.newest_path()),
         }?;
         *self.taken.lock() = Some(Compared { state: id, commit: pinned.taken(), differing: Vec::new() });
-        self.register((list, id))
+        self.register(list, id)
     }
 
+    /// Makes `newest.state` another name of `list`. A link cannot replace a file, so it is made aside and renamed.
     fn link_newest(&self, list: &Path) -> Result<(), MachineFault> {
         let link = self.newest_path().with_extension("link");
         remove_database(&link)?;
@@ -78,12 +80,12 @@ impl Store {
         image: &dyn Image,
         like: &Arc<State>,
         to: &Path,
-        effort: &mut Effort<'_>,
+        throttle: &mut Effort<'_>,
     ) -> Result<Arc<State>, MachineFault> {
-        let mut files = self.lock(effort)?;
-        let list = self.write(&mut files, image, Some(Base { state: like.clone(), changed: None }), effort)?;
+        let mut files = self.lock(throttle)?;
+        let list = self.write(&mut files, image, Some(Base { state: like.clone(), changed: None }), throttle)?;
         let id = list.save(to)?;
-        self.register((list, id))
+        self.register(list, id)
     }
 
     /// Moves a synced file with the chunks of these lists into the store, and saves each list at its path.
@@ -98,7 +100,8 @@ impl Store {
         lists.into_iter().try_for_each(|(list, path)| List { file, ..list }.save(&path).map(drop))
     }
 
-    /// About how many bytes of a file have changed since the last state; `None` if that is unknown. Does not use the disk.
+    /// About how many bytes of a file have changed since the last state; `None` if that is unknown. Does not use the
+    /// disk.
     #[must_use]
     pub fn changed_bytes(&self, file: &Watched) -> Option<u64> {
         let (commit, differing) = self.taken.lock().as_ref().map(|last| (last.commit, last.differing.len()))?;
@@ -115,15 +118,19 @@ impl Store {
         let Some(base) = self.base_of(pinned)? else { return Ok(pinned.bytes()) };
         let mut differing = Vec::new();
         for number in (0..pinned.chunks()).filter(|number| !base.is_unchanged(*number)) {
-            differing.extend((!base.state.has(number, &pinned.chunk(number)?)).then_some(number));
+            if !base.state.has(number, &pinned.chunk(number)?) {
+                differing.push(number);
+            }
         }
         let bytes = base.state.list.encoded_bytes() + (differing.len() * CHUNK_BYTES) as u64;
+        // All chunks had to be read. Remember the result, so that the next comparison need not read them again.
         if base.changed.is_none() {
             *self.taken.lock() = Some(Compared { state: base.state.id, commit: pinned.taken(), differing });
         }
         Ok(bytes)
     }
 
+    /// The newest state, with the chunks in which this commit may differ from it; `None` if there is no sound state.
     pub(super) fn base_of(self: &Arc<Self>, pinned: &Pinned) -> Result<Option<Base>, MachineFault> {
         let Some(state) = self.newest()? else { return Ok(None) };
         let changed = self.taken.lock().as_ref().filter(|last| last.state == state.id).and_then(|last| {
@@ -142,10 +149,10 @@ impl Store {
         files: &mut Files,
         image: &dyn Image,
         base: Option<Base>,
-        effort: &mut Effort<'_>,
+        throttle: &mut Effort<'_>,
     ) -> Result<List, MachineFault> {
-        self.sweep_locked(files, effort)?;
-        effort.check_space(&self.machine, if base.is_some() { 0 } else { image.bytes() })?;
+        self.sweep_locked(files, throttle)?;
+        throttle.check_space(&self.machine, if base.is_some() { 0 } else { image.bytes() })?;
         self.create_folder()?;
         self.note_garbage();
         let number = base.as_ref().map_or_else(|| unused(files), |base| base.state.list.file);
@@ -153,26 +160,29 @@ impl Store {
         let gaps = files.entry(number).or_default();
         let failed = |error| file_fault("write", &path, error);
         let file = File::options().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
-        let end = file.metadata().map_err(failed)?.len();
+        let file_bytes = file.metadata().map_err(failed)?.len();
         let mut places = Vec::with_capacity(image.chunks());
         for number in 0..image.chunks() {
-            let earlier = base.as_ref().and_then(|base| base.state.list.places.get(number));
-            let earlier = earlier.filter(|place| place.range().end <= end);
-            if let Some(place) = earlier.filter(|_| base.as_ref().is_some_and(|base| base.is_unchanged(number))) {
+            let base_place = base.as_ref().and_then(|base| base.state.list.places.get(number));
+            // A chunk that lies beyond the end of a truncated file is lost, and must be written again.
+            let base_place = base_place.filter(|place| place.range().end <= file_bytes);
+            if let Some(place) = base_place
+                && base.as_ref().is_some_and(|base| base.is_unchanged(number))
+            {
                 places.push(*place);
                 continue;
             }
             let content = image.chunk(number)?;
             let hash = chunk::hash(&content);
-            effort.has_read(content.len())?;
-            if let Some(place) = earlier.filter(|place| place.hash == hash) {
+            throttle.has_read(content.len())?;
+            if let Some(place) = base_place.filter(|place| place.hash == hash) {
                 places.push(*place);
                 continue;
             }
             let stored = chunk::pack(&content)?;
             let offset = gaps.take(stored.len() as u64);
             file.write_all_at(&stored, offset).map_err(failed)?;
-            effort.has_written(&file, &path, stored.len())?;
+            throttle.has_written(&file, &path, stored.len())?;
             places.push(Place { hash, offset, bytes: stored.len() as u32 });
         }
         file.sync_all().map_err(failed)?;
@@ -183,7 +193,7 @@ impl Store {
     }
 }
 
-/// A number that no list has, not even one whose file of chunks is lost.
+/// A number for a new file of chunks. No list refers to it, not even a list whose file of chunks is lost.
 fn unused(files: &Files) -> u64 {
     files.last_key_value().map_or(0, |(number, _)| *number).wrapping_add(1)
 }

@@ -1,5 +1,5 @@
-//! Draws the steps of a store's life from a seed. Each state must equal the plain copy of its commit for as long as it exists.
-//! `STATE_SEEDS=1000` tries more seeds.
+//! Draws the steps of a store's life from a seed. Each state must equal the plain copy of its commit for as long as it
+//! exists. `STATE_SEEDS=1000` tries more seeds.
 
 use std::{
     cell::Cell,
@@ -41,9 +41,9 @@ struct Model {
 }
 
 /// An image that cannot be read from an offset on.
-struct Failing(Pinned, u64);
+struct FailingImage(Pinned, u64);
 
-impl Image for Failing {
+impl Image for FailingImage {
     fn bytes(&self) -> u64 {
         self.0.bytes()
     }
@@ -79,8 +79,8 @@ impl Model {
     fn run(seed: u64, bug: Option<Bug>) -> Result<BTreeSet<&'static str>, String> {
         let mut rng = Rng::with_seed(seed);
         let live = Live::new(&mut rng);
-        let (pins, lists, unlisted, seen) = Default::default();
-        let mut model = Model { rng, bug, pins, lists, unlisted, live, seen };
+        let mut model =
+            Model { rng, bug, pins: Vec::new(), lists: Vec::new(), unlisted: Vec::new(), live, seen: BTreeSet::new() };
         model.take()?;
         (0..STEPS).try_for_each(|step| model.step().map_err(|why| format!("seed {seed}, step {step}: {why}")))?;
         model.compare_all().map(|()| model.seen)
@@ -148,7 +148,7 @@ impl Model {
     fn stop_a_take(&mut self) {
         let has_begun = Cell::new(false);
         let stop = || has_begun.replace(true);
-        // Only so much work is stopped in its middle.
+        // Forgetting the written chunks makes the take read all of them, which is long enough to be stopped midway.
         self.live.file.forget();
         if self.live.store.take(&self.live.pin(), None, &mut Effort::in_background(0, &stop)).is_err() {
             self.seen.insert("a stopped take");
@@ -203,7 +203,9 @@ impl Model {
         fs::hard_link(list, path("link")).unwrap();
         store.continue_from(&path("link")).unwrap();
         let file = Watched::new(&path(DATABASE)).unwrap();
-        (self.pins, self.unlisted, self.live) = (Vec::new(), Vec::new(), Live::open(folder, file));
+        self.pins = Vec::new();
+        self.unlisted = Vec::new();
+        self.live = Live::open(folder, file);
         self.seen.insert("a bundle");
         self.compare_all()
     }
@@ -223,7 +225,9 @@ impl Model {
             let seed = self.rng.u64(..);
             let copies = self.rng.bool();
             writers.iter().for_each(|writer| write(writer, &mut Rng::with_seed(seed)));
-            writers.iter().filter(|_| copies).for_each(|writer| checkpoint(writer, "PASSIVE"));
+            if copies {
+                writers.iter().for_each(|writer| checkpoint(writer, "PASSIVE"));
+            }
             let forked = fork(&Pinned::newest(&overlay).unwrap(), &mut Effort::at_once()).unwrap();
             images.push((forked, plain_copy(folder.path())));
             write(&self.live.writer, &mut self.rng);
@@ -242,7 +246,7 @@ impl Model {
             commits.push(self.live.copy());
             self.pins.extend(is_pinned.then(|| (self.live.pin(), commits[1].clone())));
         }
-        let failing = Failing(self.live.pin(), self.rng.u64(..commits[2].len() as u64));
+        let failing = FailingImage(self.live.pin(), self.rng.u64(..commits[2].len() as u64));
         assert!(self.live.store.add(&failing, &like, &self.live.path("never.state"), &mut Effort::at_once()).is_err());
 
         let folder = tempfile::tempdir().unwrap();
@@ -263,7 +267,8 @@ impl Model {
                 self.seen.insert("a pinned commit that is undone");
             }
         }
-        (self.unlisted, self.live) = (Vec::new(), Live::open(folder, file));
+        self.unlisted = Vec::new();
+        self.live = Live::open(folder, file);
         checkpoint(&self.live.writer, "PASSIVE");
         self.compare_all()
     }
