@@ -1,8 +1,8 @@
 //! Frames: lists of SQLite's values, as bytes.
 //!
-//! A frame has 4 bytes with the length of its rest, and then values. A value begins with a byte for its type: 0 for NULL; 1 for
-//! an integer and 2 for a float, with 8 bytes; 3 for a text and 4 for a blob, with 4 bytes of length and the bytes. Numbers are
-//! big-endian.
+//! A frame has 4 bytes with the length of its rest, and then values. A value begins with a byte for its type: 0 for
+//! NULL; 1 for an integer and 2 for a float, with 8 bytes; 3 for a text and 4 for a blob, with 4 bytes of length and
+//! the bytes. Numbers are big-endian.
 
 use std::{
     io::{BufRead, Read as _},
@@ -32,6 +32,7 @@ pub(crate) fn read(input: &mut impl BufRead) -> Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
+/// Decodes the values of a frame, without its length.
 pub(crate) fn decode(mut bytes: &[u8]) -> Result<Vec<Value>> {
     let mut values = Vec::new();
     while let Some(&tag) = bytes.split_off_first() {

@@ -1,8 +1,8 @@
-//! `telegraft module store`: a host's store without a host. The libraries under `guest/` start it as a child process, so builds
-//! and native tests have a host's SQL, refusals and limits.
+//! `telegraft module store`: a host's store without a host. The libraries under `guest/` start it as a child process,
+//! so builds and native tests have a host's SQL, refusals and limits.
 //!
-//! Each request on the standard input gets one reply on the standard output. Both are lists of SQLite's values (`frame`). A
-//! request has its name, a number that the parent has chosen for the store, and its arguments:
+//! Each request on the standard input gets one reply on the standard output. Both are lists of SQLite's values
+//! (`frame`). A request has its name, a number that the parent has chosen for the store, and its arguments:
 //!
 //! | request | arguments | result |
 //! |---|---|---|
@@ -25,8 +25,9 @@
 //! | `attach-file`, `describe-file`, `delete-file` | id | nothing, or its id, name, type, size, digest and uploader |
 //! | `link-file` | id, 1 for a download or 0 | nothing, or the link |
 //!
-//! Events, alarms and calls are only checked; the parent keeps them. Outside of `begin` and `end`, each request is a write of
-//! its own, with higher limits. A call within another is undone by itself if it fails, but `ended` applies to both.
+//! Events, alarms and calls are only checked; the parent keeps them. Outside of `begin` and `end`, each request is a
+//! write of its own, with higher limits. A call within another is undone by itself if it fails, but `ended` applies to
+//! both.
 //!
 //! | a reply begins with | then it has |
 //! |---|---|

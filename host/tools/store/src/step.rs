@@ -14,6 +14,7 @@ use crate::frame::Arguments;
 /// The result of a request.
 pub(crate) type Answer = Result<Vec<Value>, SqlEnd>;
 
+/// A request that stands for one use of the store by a module. Steps are kept, so that a call can be replayed.
 pub(crate) enum Step {
     Execute(String, Vec<Value>),
     Query(String, Vec<Value>),
@@ -28,27 +29,30 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    pub(crate) fn parse(name: &str, mut given: Arguments) -> Result<Step> {
+    /// Builds the step for the request with this name; the crate's documentation lists their arguments.
+    pub(crate) fn parse(name: &str, mut arguments: Arguments) -> Result<Step> {
         Ok(match name {
-            "execute" => Step::Execute(given.text()?, given.0.collect()),
-            "query" => Step::Query(given.text()?, given.0.collect()),
-            "select" => Step::Select(given.text()?, given.0.collect()),
-            "prepare" => Step::Prepare(given.text()?),
-            "emit" => Step::Output(Output::Emit { topic: given.text()?, payload: given.bytes()? }),
-            "follow" => Step::Output(Output::Follow { topic: given.text()?, other: given.text()? }),
-            "set-alarm" => Step::Output(Output::SetAlarm { name: given.text()?, at_us: 0, payload: given.bytes()? }),
-            "attach-file" => Step::File(given.text()?, FileUse::Attach),
-            "describe-file" => Step::File(given.text()?, FileUse::Describe),
-            "delete-file" => Step::File(given.text()?, FileUse::Delete),
-            "link-file" => Step::Link(given.text()?, given.number()? != 0),
+            "execute" => Step::Execute(arguments.text()?, arguments.0.collect()),
+            "query" => Step::Query(arguments.text()?, arguments.0.collect()),
+            "select" => Step::Select(arguments.text()?, arguments.0.collect()),
+            "prepare" => Step::Prepare(arguments.text()?),
+            "emit" => Step::Output(Output::Emit { topic: arguments.text()?, payload: arguments.bytes()? }),
+            "follow" => Step::Output(Output::Follow { topic: arguments.text()?, other: arguments.text()? }),
+            "set-alarm" => {
+                Step::Output(Output::SetAlarm { name: arguments.text()?, at_us: 0, payload: arguments.bytes()? })
+            }
+            "attach-file" => Step::File(arguments.text()?, FileUse::Attach),
+            "describe-file" => Step::File(arguments.text()?, FileUse::Describe),
+            "delete-file" => Step::File(arguments.text()?, FileUse::Delete),
+            "link-file" => Step::Link(arguments.text()?, arguments.number()? != 0),
             "http" | "write" => {
-                let handler = given.text_or_null()?;
-                let value = given.bytes()?;
+                let handler = arguments.text_or_null()?;
+                let value = arguments.bytes()?;
                 let callback = handler.map(|handler| Callback { handler, value });
                 let checked = if name == "http" {
-                    outgoing::request(http_request(given)?, callback)
+                    outgoing::request(http_request(arguments)?, callback)
                 } else {
-                    outgoing::write(given.text()?, given.text()?, given.bytes()?, callback)
+                    outgoing::write(arguments.text()?, arguments.text()?, arguments.bytes()?, callback)
                 };
                 Step::Call(checked.map(|call| call.encode_to_vec()))
             }
@@ -61,7 +65,8 @@ impl Step {
         let add = |database: &Database, output: Output| {
             if is_read { Err(BadOutput::OutsideWrite) } else { database.add(output) }
         };
-        let added = |added: Result<(), Cause>| added.map(|()| Vec::new()).map_err(|cause| SqlEnd::Ended(cause.into()));
+        let to_answer =
+            |to_answer: Result<(), Cause>| to_answer.map(|()| Vec::new()).map_err(|cause| SqlEnd::Ended(cause.into()));
         match self {
             Step::Execute(sql, params) if is_read => database.select(sql, params).map(|_| vec![Value::Integer(0)]),
             Step::Execute(sql, params) => Ok(vec![Value::Integer(database.execute(sql, params)? as i64)]),
@@ -70,17 +75,17 @@ impl Step {
             Step::Prepare(sql) => {
                 database.describe(sql).map(|(parameters, columns)| counted(parameters, columns).collect())
             }
-            Step::Output(output) => added(add(database, output.clone()).map_err(Cause::BadOutput)),
+            Step::Output(output) => to_answer(add(database, output.clone()).map_err(Cause::BadOutput)),
             Step::File(id, how) => {
                 Ok(database.use_file(id, *how, is_read).map_err(SqlEnd::Ended)?.map(described).unwrap_or_default())
             }
             Step::Link(id, is_download) => {
-                let found = database.use_file(id, FileUse::Link, is_read).map_err(SqlEnd::Ended)?;
-                Ok(Vec::from_iter(found.and_then(|file| database.link(&file, *is_download)).map(Value::Text)))
+                let stored_file = database.use_file(id, FileUse::Link, is_read).map_err(SqlEnd::Ended)?;
+                Ok(Vec::from_iter(stored_file.and_then(|file| database.link(&file, *is_download)).map(Value::Text)))
             }
             Step::Call(checked) => {
                 let send = |encoded| add(database, Output::Call { encoded }).map_err(BadOutgoing::Output);
-                added(checked.clone().and_then(send).map_err(Cause::BadOutgoing))
+                to_answer(checked.clone().and_then(send).map_err(Cause::BadOutgoing))
             }
         }
     }
@@ -91,20 +96,21 @@ fn described(StoredFile { id, name, content_type, size, sha256, uploader, .. }: 
     vec![Text(id), Text(name), Text(content_type), Integer(size.cast_signed()), Text(sha256), Text(uploader)]
 }
 
-fn http_request(mut given: Arguments) -> Result<HttpRequest> {
-    let method = given.text()?;
-    let url = given.text()?;
-    let body = given.bytes()?;
-    let timeout_ms = u32::try_from(given.number()?).unwrap_or(u32::MAX);
+fn http_request(mut arguments: Arguments) -> Result<HttpRequest> {
+    let method = arguments.text()?;
+    let url = arguments.text()?;
+    let body = arguments.bytes()?;
+    let timeout_ms = u32::try_from(arguments.number()?).unwrap_or(u32::MAX);
     let mut headers = Vec::new();
-    while !given.0.as_slice().is_empty() {
-        headers.push(Header { name: given.text()?, value: given.text()?, secret: given.text_or_null()? });
+    while !arguments.0.as_slice().is_empty() {
+        headers.push(Header { name: arguments.text()?, value: arguments.text()?, secret: arguments.text_or_null()? });
     }
-    // A host refuses no value of these.
+    // A host accepts any retry policy, so the parent does not send one.
     let retry = Retry { attempts: 0, first_pause_ms: 0, pause_max_ms: 0, give_up_after_ms: 0, statuses: Vec::new() };
     Ok(HttpRequest { method, url, headers, body, timeout_ms, retry })
 }
 
+/// The rows of a query as a reply has them: the number of columns, their names, and all values.
 pub(crate) fn flattened(Rows { columns, values }: Rows) -> Vec<Value> {
     counted(columns.len(), columns).chain(values).collect()
 }

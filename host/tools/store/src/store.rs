@@ -13,12 +13,14 @@ use crate::step::{Answer, Step, flattened};
 /// The steps of a test's own statement: enough to fill a large table, while an endless one still ends.
 const OWN_STEPS: u64 = 100_000_000;
 
+/// One test's database, with the call that is open on it.
 pub(crate) struct Store {
     pub path: PathBuf,
     pub limits: Limits,
     stamp: Stamp,
     /// The number of the test's own statements with this stamp, each of which draws other random numbers.
     own_statements: u64,
+    /// The size of the module's data, which counts against the limit `database_bytes`.
     data_bytes: u64,
     /// The number of files so far.
     uploads: u64,
@@ -27,6 +29,7 @@ pub(crate) struct Store {
     call: Option<Call>,
 }
 
+/// A write, a migration or a read, between the requests `begin` and `end`.
 struct Call {
     is_read: bool,
     /// Whether the test has opened a transaction around it.
@@ -37,6 +40,7 @@ struct Call {
     steps: Vec<(Step, bool)>,
     /// The open calls that a test has begun within this one. They share its limits and its stamp.
     inner: Vec<Inner>,
+    /// Set once a host would have ended the call. All later steps fail with it.
     rejection: Option<Rejection>,
 }
 
@@ -62,8 +66,10 @@ impl Store {
         }
     }
 
+    /// Sets the time and the entropy of the next calls.
     pub(crate) fn set_stamp(&mut self, stamp: Stamp) {
-        (self.stamp, self.own_statements) = (stamp, 0);
+        self.stamp = stamp;
+        self.own_statements = 0;
     }
 
     /// Closes the connections until they are needed again, unless they are in use.
@@ -75,6 +81,7 @@ impl Store {
         }
     }
 
+    /// The reading or the writing connection, which is opened if necessary.
     fn database(&mut self, is_read: bool) -> Result<&mut Database, MachineFault> {
         let slot = &mut self.connections[usize::from(is_read)];
         match slot {
@@ -88,6 +95,7 @@ impl Store {
         }
     }
 
+    /// Begins a call. Within an open call it begins a nested one, which can only read if the outer one can only read.
     pub(crate) fn begin(&mut self, is_read: bool, is_migration: bool) -> Result<(), Ended> {
         if let Some(call) = &mut self.call {
             let inner = Inner { is_read: is_read || call.only_reads(), steps: call.steps.len() };
@@ -98,6 +106,8 @@ impl Store {
         self.enter(is_read, limits.into(), self.stamp)
     }
 
+    /// Begins an outermost call as a host does: opens a transaction, and a savepoint for a write, and lends the
+    /// connection to the guest.
     fn enter(&mut self, is_read: bool, limits: SqlLimits, stamp: Stamp) -> Result<(), Ended> {
         let room = limits.database_bytes.saturating_sub(self.data_bytes);
         let is_in_transaction = !self.database(false)?.host().is_autocommit();
@@ -128,6 +138,7 @@ impl Store {
             self.call = Some(call);
             return answer;
         }
+        // Each such statement gets other entropy, so that two of them do not draw the same random numbers.
         self.own_statements += 1;
         let (high, low) = self.stamp.entropy;
         let stamp = Stamp { entropy: (high.wrapping_add(self.own_statements), low), ..self.stamp };
@@ -136,11 +147,13 @@ impl Store {
         self.end(answer.is_ok()).map_err(SqlEnd::Ended).and(answer)
     }
 
+    /// The limits for a statement outside of a call: the highest ones, except for the steps and the size of a value.
     fn own_limits(&self) -> SqlLimits {
         let Limits { sql_steps, value_bytes, .. } = self.limits.effective();
         Limits { sql_steps: sql_steps.max(OWN_STEPS), value_bytes, ..Limits::MAX }.into()
     }
 
+    /// Runs a test's query without the rules for modules.
     pub(crate) fn inspect(&mut self, sql: &str, params: &[Value]) -> Answer {
         let limits = self.own_limits();
         self.database(false).map_err(failed)?.inspect(sql, params, limits).map(flattened)
@@ -169,28 +182,31 @@ impl Store {
         Ok(vec![Value::Text(file.id)])
     }
 
-    /// Ends the call. Its changes stay if the module has succeeded, and a host would not reject it.
+    /// Ends the innermost open call. Its changes stay if the module has succeeded, and a host would not reject the
+    /// call.
     pub(crate) fn end(&mut self, has_succeeded: bool) -> Result<(), Ended> {
         let mut call = self.call.take().ok_or_else(|| MachineFault::new("no call has begun"))?;
         if let Some(inner) = call.inner.pop() {
-            let ended = match call.rejection.clone() {
+            let result = match call.rejection.clone() {
                 Some(rejection) => Err(Ended::Rejected(rejection)),
                 None if has_succeeded || inner.is_read => Ok(()),
                 None => call.undo(self.database(false)?, inner.steps),
             };
             self.call = Some(call);
-            return ended;
+            return result;
         }
-        let checked = match &call.rejection {
+        let verdict = match &call.rejection {
             Some(rejection) => Err(Ended::Rejected(rejection.clone())),
             None if has_succeeded && !call.is_read => check_keys(self.database(false)?),
             None => Ok(()),
         };
-        self.finish(&call, has_succeeded && checked.is_ok())?;
-        checked
+        self.finish(&call, has_succeeded && verdict.is_ok())?;
+        verdict
     }
 
-    fn finish(&mut self, call: &Call, keeps: bool) -> Result<(), MachineFault> {
+    /// Takes the connection back from the guest, and keeps or undoes the changes of the outermost call. Commits, unless
+    /// the test has opened a transaction around the call.
+    fn finish(&mut self, call: &Call, keeps_changes: bool) -> Result<(), MachineFault> {
         let database = self.database(call.uses_reader())?;
         database.leave_guest();
         if call.uses_reader() {
@@ -201,29 +217,32 @@ impl Store {
             database.effects().forget();
             return database.roll_back();
         }
-        let grown = if keeps { database.effects().grown() } else { rewind(database).map(|()| 0)? };
+        let grown_bytes = if keeps_changes { database.effects().grown() } else { rewind(database).map(|()| 0)? };
         let outputs = database.effects().take_outputs().unwrap_or_default().of_guest;
-        let stored = stored_files::store(database.host(), &outputs, (1, call.stamp.time_us), &[]);
+        let stored = stored_files::store(database.host(), &outputs, 1, call.stamp.time_us, &[]);
         stored.map_err(|error| fault("cannot store a file", error))?;
         as_host(database, "RELEASE _telegraft_entry")?;
         if !call.is_in_transaction {
             database.commit()?;
         }
-        self.data_bytes = self.data_bytes.saturating_add_signed(grown);
+        self.data_bytes = self.data_bytes.saturating_add_signed(grown_bytes);
         Ok(())
     }
 }
 
 impl Call {
-    /// The reading connection would not see what the test's open transaction has changed.
+    /// Whether the call runs on the reading connection. A read within a test's open transaction does not, because that
+    /// connection would not see the transaction's changes.
     fn uses_reader(&self) -> bool {
         self.is_read && !self.is_in_transaction
     }
 
+    /// Whether the innermost open call is a read.
     fn only_reads(&self) -> bool {
         self.inner.last().map_or(self.is_read, |inner| inner.is_read)
     }
 
+    /// Runs and records one step. If the store asks for the call to start again, replays all steps.
     fn run(&mut self, database: &mut Database, step: Step) -> Answer {
         if let Some(rejection) = &self.rejection {
             return Err(SqlEnd::Ended(rejection.clone().into()));
@@ -240,7 +259,7 @@ impl Call {
         answer
     }
 
-    /// Undoes all steps but the first `kept`.
+    /// Undoes all steps but the first `kept`, by replaying those from the state before the call.
     fn undo(&mut self, database: &mut Database, kept: usize) -> Result<(), Ended> {
         self.steps.truncate(kept);
         match self.repeat(database) {
@@ -269,6 +288,7 @@ impl Call {
     }
 }
 
+/// Checks the deferred foreign keys at the end of a write.
 fn check_keys(database: &mut Database) -> Result<(), Ended> {
     database.check_references()?;
     if database.violates_foreign_keys() { Err(Cause::DeferredForeignKey.into()) } else { Ok(()) }

@@ -22,7 +22,7 @@ const RECENT_MAX: usize = 24;
 
 struct Stores<'f> {
     folder: &'f Path,
-    /// The file of an empty database. To create one waits for the disk, and to copy it does not.
+    /// The bytes of an empty database's file. Creating a database waits for the disk, and copying these bytes does not.
     empty: Vec<u8>,
     stores: BTreeMap<u64, Store>,
     /// The stores that may have open files, in the order of their opening.
@@ -44,10 +44,12 @@ pub(crate) fn serve(folder: &Path, mut input: impl BufRead, mut output: impl Wri
 }
 
 impl Stores<'_> {
+    /// Carries out one request. The outer error says that it was not understood or not carried out, and the inner one
+    /// is what a module would get.
     fn answer(&mut self, request: &[u8]) -> Result<Answer> {
-        let mut given = Arguments(frame::decode(request)?.into_iter());
-        let name = given.text()?;
-        let number = given.number()?;
+        let mut arguments = Arguments(frame::decode(request)?.into_iter());
+        let name = arguments.text()?;
+        let number = arguments.number()?;
         match name.as_str() {
             "open" => return self.open(number).map(Ok),
             "close" => {
@@ -56,11 +58,12 @@ impl Stores<'_> {
                     fs::remove_file(&store.path)?;
                 }
             }
-            _ => return ask(self.store(number)?, &name, given),
+            _ => return ask(self.store(number)?, &name, arguments),
         }
         Ok(Ok(Vec::new()))
     }
 
+    /// Creates a store, and returns the name and the value of each of its limits.
     fn open(&mut self, number: u64) -> Result<Vec<Value>> {
         ensure!(!self.stores.contains_key(&number), "store {number} is already open");
         let mut store = Store::new(self.folder.join(format!("{number}.db")));
@@ -71,6 +74,7 @@ impl Stores<'_> {
         Ok(limits.concat())
     }
 
+    /// Finds a store for a request. If too many may have open files, suspends the one that was opened first.
     fn store(&mut self, number: u64) -> Result<&mut Store> {
         if !self.recent.contains(&number) {
             self.recent.push_back(number);
@@ -85,31 +89,33 @@ impl Stores<'_> {
     }
 }
 
-fn ask(store: &mut Store, name: &str, mut given: Arguments) -> Result<Answer> {
-    let done = match name {
+/// Carries out a request to an open store. The result is that of [`Stores::answer`].
+fn ask(store: &mut Store, name: &str, mut arguments: Arguments) -> Result<Answer> {
+    let result = match name {
         "limit" => {
-            let name = given.text()?;
+            let name = arguments.text()?;
             let limits = by_name(&mut store.limits);
             let names = limits.each_ref().map(|limit| limit.0).join(", ");
             let found = limits.into_iter().find(|limit| limit.0 == name);
             let (_, limit) = found.with_context(|| format!("a store has no limit {name:?}; it has {names}"))?;
-            *limit = given.number()?;
+            *limit = arguments.number()?;
             Ok(())
         }
         "stamp" => {
-            store.set_stamp(Stamp { time_us: given.number()?, entropy: (given.number()?, given.number()?) });
+            store
+                .set_stamp(Stamp { time_us: arguments.number()?, entropy: (arguments.number()?, arguments.number()?) });
             Ok(())
         }
-        "begin" => match given.text()?.as_str() {
+        "begin" => match arguments.text()?.as_str() {
             kind @ ("write" | "migration" | "read") => store.begin(kind == "read", kind == "migration"),
             _ => bail!("a call is a write, a migration or a read"),
         },
-        "end" => store.end(given.number()? != 0),
+        "end" => store.end(arguments.number()? != 0),
         "upload" => {
-            let name = given.text()?;
-            let content_type = given.text()?;
-            let content = given.bytes()?;
-            let uploader = given.text()?;
+            let name = arguments.text()?;
+            let content_type = arguments.text()?;
+            let content = arguments.bytes()?;
+            let uploader = arguments.text()?;
             let size = content.len() as u64;
             let sha256 = Digest::of(&content).to_string();
             return Ok(store.upload(StoredFile {
@@ -122,10 +128,10 @@ fn ask(store: &mut Store, name: &str, mut given: Arguments) -> Result<Answer> {
             }));
         }
         "last-rowid" => return Ok(store.last_rowid()),
-        "inspect" => return Ok(store.inspect(&given.text()?, given.0.as_slice())),
-        _ => return Ok(store.run(Step::parse(name, given)?)),
+        "inspect" => return Ok(store.inspect(&arguments.text()?, arguments.0.as_slice())),
+        _ => return Ok(store.run(Step::parse(name, arguments)?)),
     };
-    Ok(done.map(|()| Vec::new()).map_err(SqlEnd::Ended))
+    Ok(result.map(|()| Vec::new()).map_err(SqlEnd::Ended))
 }
 
 /// The limits that apply without Wasm. The parent checks the size of replies.
@@ -140,6 +146,7 @@ fn by_name(limits: &mut Limits) -> [(&'static str, &mut u64); 6] {
     ]
 }
 
+/// The values of a reply: its status, followed by the result or the message.
 fn reply(answer: Result<Answer>) -> Vec<Value> {
     let (status, mut values) = match answer {
         Ok(Ok(values)) => ("ok", values),
