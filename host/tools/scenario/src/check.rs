@@ -28,6 +28,7 @@ fn broken<T>(checker: char, what: String) -> Result<T, Failure> {
 
 /// The request in a log entry, with its time.
 struct Carried {
+    /// The client's id and the request's number.
     session: Option<(String, u64)>,
     time_us: u64,
 }
@@ -82,7 +83,8 @@ impl Machine {
         self.compare_live_reads().map(|()| duplicates)
     }
 
-    /// Keeps the live reads current while a new machine applies the log, and compares them with fresh reads after each entry.
+    /// Keeps the live reads current while a new machine applies the log, and compares them with fresh reads after each
+    /// entry.
     fn compare_live_reads(&self) -> Result<(), Failure> {
         if self.live.is_empty() {
             return Ok(());
@@ -120,16 +122,16 @@ impl Machine {
                     format!("entry {at} had different effects in the reused instance than in a fresh one"),
                 );
             }
-            let Some(session) = Carried::of(&committed.entry).and_then(|carried| carried.session) else { continue };
+            let Some(session) = Carried::of(&committed.entry).and_then(|logged| logged.session) else { continue };
             let index = committed.entry.index;
-            let known = *first.entry(session.clone()).or_insert(index);
-            duplicates += u64::from(known != index);
-            if outcome(known) != outcome(index) {
+            let first_index = *first.entry(session.clone()).or_insert(index);
+            duplicates += u64::from(first_index != index);
+            if outcome(first_index) != outcome(index) {
                 let (client, request) = session;
                 return broken(
                     'O',
                     format!(
-                        "request {request} of {client} is at index {known} and again at {index}, with a different outcome"
+                        "request {request} of {client} is at index {first_index} and again at {index}, with a different outcome"
                     ),
                 );
             }
@@ -149,6 +151,8 @@ impl Machine {
         Ok((first, duplicates))
     }
 
+    /// Applies the log to a new machine with all duplicate requests blanked out, and compares its outcomes, its effect
+    /// digest and its state with those of the hosts. They are equal only if the hosts applied no duplicate.
     fn compare_with_a_new_machine(&mut self, first: &FirstEntries) -> Result<(), Failure> {
         let mut disk = WasmDisk::new()?;
         let mut machine = disk.open()?;
@@ -158,10 +162,13 @@ impl Machine {
                 batch.iter().map(|committed| once(committed.entry.clone(), first)).collect();
             let plain: Vec<Entry> = entries.iter().map(|(entry, _)| entry.clone()).collect();
             let outcomes = machine.apply(&plain)?;
-            for ((entry, whole), outcome) in entries.iter().zip(&outcomes) {
+            for ((entry, is_first), outcome) in entries.iter().zip(&outcomes) {
                 let at = usize::try_from(entry.index).unwrap_or(usize::MAX) - 1;
-                let Some(known) = judge.outcomes.get(at).copied().flatten().filter(|_| *whole) else { continue };
-                if known != outcome_hash(outcome) {
+                if !*is_first {
+                    continue;
+                }
+                let Some(hosts_outcome) = judge.outcomes.get(at).copied().flatten() else { continue };
+                if hosts_outcome != outcome_hash(outcome) {
                     let index = entry.index;
                     return broken(
                         'S',
@@ -173,7 +180,7 @@ impl Machine {
             }
         }
         let (_, expected) = machine.state_digest()?;
-        let (index, found) = self.world.state_digest()?;
+        let (index, actual) = self.world.state_digest()?;
         if machine.effect_digest().map(|(_, digest)| digest) != self.world.effect_digest().map(|(_, digest)| digest) {
             return broken(
                 'O',
@@ -182,7 +189,7 @@ impl Machine {
                 ),
             );
         }
-        if expected != found {
+        if expected != actual {
             return broken(
                 'O',
                 format!(

@@ -58,17 +58,22 @@ pub(crate) struct Acknowledged {
 #[derive(Debug)]
 pub(crate) struct Client {
     pub name: String,
+    /// Number of writes so far, which is the request id of the newest one.
     pub requests: u64,
+    /// The number of the newest attempt, over all requests. Replies and timers of older attempts are ignored.
     pub attempt: u64,
+    /// The host that the client takes for the leader; 0 if it knows none.
     pub leader: NodeId,
     pub current: Option<Current>,
 }
 
+/// A request that has no reply yet.
 #[derive(Debug)]
 pub(crate) struct Current {
     /// The number of the machine that is asked.
     pub machine: usize,
     pub ask: Ask,
+    /// For a write: the command with its session, which every attempt sends unchanged.
     pub command: Option<Box<Command>>,
     pub begun: Micros,
     pub tries: u32,

@@ -104,7 +104,9 @@ pub struct Cluster {
     pub(crate) outgoing: Outgoing,
     pub(crate) rng: Rng,
     pub(crate) hosts: u64,
+    /// Client 0 is the operator.
     pub(crate) clients: Vec<Client>,
+    /// The replies that have not been taken yet, each with the number of its client.
     pub(crate) done: VecDeque<(usize, Answer)>,
     pub(crate) story: Story,
     pub(crate) tally: Tally,
@@ -301,19 +303,20 @@ impl Cluster {
     }
 
     fn install(&mut self, machine: usize, module: &Module) -> Result<(), Failure> {
-        for (words, body) in self.machines[machine].installation(module) {
-            self.operate(machine, words, body)?;
+        for (description, body) in self.machines[machine].installation(module) {
+            self.operate(machine, description, body)?;
         }
         self.machines[machine].installed(module);
         Ok(())
     }
 
     /// Makes a write as the operator, and waits for its reply.
-    fn operate(&mut self, machine: usize, words: String, body: Body) -> Result<(), Failure> {
-        self.begin(0, machine, Ask::Write(words, body, None))?;
+    fn operate(&mut self, machine: usize, description: String, body: Body) -> Result<(), Failure> {
+        self.begin(0, machine, Ask::Write(description, body, None))?;
         self.wait_for(0)?.outcome.map(drop).map_err(Failure::Rejected)
     }
 
+    /// Runs the simulation until this client has its reply.
     pub(crate) fn wait_for(&mut self, client: usize) -> Result<Answer, Failure> {
         loop {
             if let Some(at) = self.done.iter().position(|(number, _)| *number == client)
@@ -351,9 +354,9 @@ impl Cluster {
         self.machines.iter().map(|machine| machine.world.judge().commit_index()).collect()
     }
 
-    /// Sets a timer of an owner.
-    pub(crate) fn set_timer(&mut self, delay: Micros, whose: u64, which: u64) {
-        self.machines[FIRST].world.timer(delay, whose, which);
+    /// Sets a timer. `owner` is one of the constants for timers, and says who gets `token` when the timer is due.
+    pub(crate) fn set_timer(&mut self, delay: Micros, owner: u64, token: u64) {
+        self.machines[FIRST].world.timer(delay, owner, token);
     }
 
     /// Processes the notifications from the worlds' hosts.
@@ -394,11 +397,11 @@ impl Cluster {
     /// Records in the story which hosts run, and which one leads.
     fn observe(&mut self) {
         let now = self.now();
-        for Machine { world, prefix, leader: known, .. } in &mut self.machines {
+        for Machine { world, prefix, leader: last_leader, .. } in &mut self.machines {
             let leader = world.current_leader();
-            if leader != std::mem::replace(known, leader) {
+            if leader != std::mem::replace(last_leader, leader) {
                 self.tally.leaders += u64::from(leader.is_some());
-                let term = world.nodes().find_map(|node| node.leads.filter(|_| Some(node.id) == leader));
+                let term = world.nodes().find_map(|node| if Some(node.id) == leader { node.leads } else { None });
                 self.story.tell(now, || match (leader, term) {
                     (Some(host), Some(term)) => format!("{prefix}HOST {host} leads in term {term}"),
                     _ => format!("{prefix}NO HOST leads"),
@@ -411,8 +414,8 @@ impl Cluster {
         let nodes: Vec<NodeState> = self.machines[FIRST].world.nodes().collect();
         for node in &nodes {
             let before = self.seen.iter().find(|before| before.id == node.id);
-            let was = before.is_some_and(|before| before.runs && before.incarnation == node.incarnation);
-            if node.runs && !was {
+            let was_running = before.is_some_and(|before| before.runs && before.incarnation == node.incarnation);
+            if node.runs && !was_running {
                 self.story.tell(now, || format!("HOST {} starts", node.id));
             }
         }

@@ -168,10 +168,12 @@ fn line_of(text: &str, span: &Range<usize>) -> usize {
 }
 
 impl Reader<'_> {
+    /// Fails with a mistake in the line in which `span` begins.
     fn wrong<T>(&self, span: &Range<usize>, why: impl Into<Why>) -> Result<T, Mistake> {
         Err(Mistake::new(self.name, Some(line_of(self.text, span)), why))
     }
 
+    /// Checks a probability, which is `usual` if the file gives none.
     fn rate(&self, span: &Range<usize>, name: &str, given: Option<f64>, usual: f64) -> Result<f64, Mistake> {
         match given.unwrap_or(usual) {
             rate if (0.0..=1.0).contains(&rate) => Ok(rate),
@@ -196,6 +198,8 @@ impl Reader<'_> {
         })
     }
 
+    /// Reads one step: a single action, or the branches of `parallel`. Afterward, later steps can use the variables
+    /// that it saves, except those of branches with several clients or rounds.
     fn step(&mut self, raw: &Spanned<RawStep>) -> Result<Step, Mistake> {
         let step = raw.get_ref();
         let span = raw.span();
@@ -216,7 +220,8 @@ impl Reader<'_> {
                 after.extend(std::mem::take(&mut self.variables));
             }
             upgrades += branch.actions.iter().filter(|action| matches!(action.what, What::Upgrade { .. })).count();
-            if upgrades > 1 || upgrades == 1 && !branch.is_single() && branch_upgrades(&branch) {
+            let repeats_upgrade = upgrades == 1 && !branch.is_single() && branch_upgrades(&branch);
+            if upgrades > 1 || repeats_upgrade {
                 return self
                     .wrong(&raw.span(), "only one upgrade can be in progress: move the next one to another step");
             }
@@ -229,6 +234,7 @@ impl Reader<'_> {
         Ok(Step { branches })
     }
 
+    /// Reads one element of `parallel`: an action or a list of `steps`, with its clients, repetitions and delay.
     fn branch(&mut self, raw: &Spanned<RawStep>) -> Result<Branch, Mistake> {
         const OWN: [&str; 3] = ["clients", "times", "after"];
         let step = raw.get_ref();
@@ -283,11 +289,12 @@ impl Reader<'_> {
         }
     }
 
-    fn asking(&mut self, step: &RawStep, name: &str, reads: bool, more: &[&str]) -> Result<What, Why> {
+    /// Reads a step `call`, or a step `read` if `is_read`. `more` lists further keys that are allowed.
+    fn asking(&mut self, step: &RawStep, name: &str, is_read: bool, more: &[&str]) -> Result<What, Why> {
         let mut allowed = vec!["request", "caller", "expect", "expect_error", "may_fail", "save"];
-        allowed.extend(if reads { &["read", "consistency", "host", "live"][..] } else { &["call"] });
+        allowed.extend(if is_read { &["read", "consistency", "host", "live"][..] } else { &["call"] });
         allowed.extend(more);
-        step.only(if reads { "a read" } else { "a call" }, &allowed)?;
+        step.only(if is_read { "a read" } else { "a call" }, &allowed)?;
         Ok(What::Call(Box::new(self.request(step, name)?)))
     }
 
@@ -306,11 +313,12 @@ impl Reader<'_> {
     fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<What, Why> {
         step.only("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
         let has_variables = |name: &str| !uses(&Value::from(name)).is_empty();
+        // A name with variables is known only during the run, so it could match any other.
         if !has_variables(stream) && !self.streams.iter().any(|known| known == stream || has_variables(known)) {
             let known: Vec<&str> = self.streams.iter().map(String::as_str).collect();
-            let there =
+            let advice =
                 if known.is_empty() { "subscribe first".to_owned() } else { format!("there are {}", known.join(", ")) };
-            return Err(format!("there is no stream {stream:?} at that point; {there}").into());
+            return Err(format!("there is no stream {stream:?} at that point; {advice}").into());
         }
         let messages = json(step.expect.as_ref())?;
         if messages.as_ref().is_some_and(|messages| !messages.is_array()) {
@@ -324,9 +332,9 @@ impl Reader<'_> {
 
     /// Reads what a call, a read or a subscription asks of the method `name`, and what it expects.
     fn request(&mut self, step: &RawStep, name: &str) -> Result<Asking, Why> {
-        let found = [&self.active[self.machine], &self.machines[self.machine].module];
+        let candidates = [&self.active[self.machine], &self.machines[self.machine].module];
         let Some((module, method)) =
-            found.into_iter().find_map(|module| Some((module.label(), module.method(name)?.clone())))
+            candidates.into_iter().find_map(|module| Some((module.label(), module.method(name)?.clone())))
         else {
             return Err(format!(
                 "no module that is active at that point has exactly one method {name:?}; {}",
@@ -344,6 +352,7 @@ impl Reader<'_> {
         }
         let request = json(step.request.as_ref())?.unwrap_or_else(|| Value::Object(serde_json::Map::new()));
         let used = uses(&request);
+        // A request with variables can be encoded only during the run.
         if used.is_empty() {
             method.encode(&request)?;
         }
@@ -397,6 +406,7 @@ impl Reader<'_> {
         Ok(save)
     }
 
+    /// Combines a step's expected `reply` with its keys `expect_error` and `may_fail`.
     fn expect(&self, step: &RawStep, reply: Option<Value>) -> Result<Expect, String> {
         let rejection = step.expect_error.as_ref();
         match (&step.may_fail, rejection) {
@@ -421,6 +431,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads a step `event`, other than `advance-time` and `settle`. `more` lists further keys that are allowed.
     fn event(&mut self, step: &RawStep, name: &str, more: &[&str]) -> Result<What, Why> {
         if name == "wait" {
             let allowed: Vec<&str> = ["event", "lasting"].iter().chain(more).copied().collect();
@@ -437,39 +448,40 @@ impl Reader<'_> {
         allowed.extend(takes_machine.then_some("machine"));
         step.only(name, &allowed)?;
         let lasting = step.lasting.as_deref().map(duration).transpose()?;
-        let for_a_while = lasting.unwrap_or(Duration::from_millis(500));
+        let lasting_or_default = lasting.unwrap_or(Duration::from_millis(500));
         let percent = match step.percent.unwrap_or(50) {
             percent if percent <= 100 => percent,
             percent => return Err(format!("percent is at most 100, not {percent}").into()),
         };
-        let all = matches!(&step.host, Some(OneOrMore::One(RawHost::Name(name))) if name == "all");
-        if all && !["kill", "restart", "lose-power", "snapshot"].contains(&name) {
+        let is_for_all = matches!(&step.host, Some(OneOrMore::One(RawHost::Name(name))) if name == "all");
+        if is_for_all && !["kill", "restart", "lose-power", "snapshot"].contains(&name) {
             return Err(format!("{name} cannot apply to all hosts").into());
         }
         let hosts = match &step.host {
             None => Vec::new(),
-            Some(_) if all => Vec::new(),
+            Some(_) if is_for_all => Vec::new(),
             Some(OneOrMore::One(host)) => vec![self.host(host)?],
             Some(OneOrMore::More(hosts)) => hosts.iter().map(|host| self.host(host)).collect::<Result<_, _>>()?,
         };
-        let one = match hosts[..] {
+        let single_host = match hosts[..] {
             [] => None,
             [host] => Some(host),
             _ if name == "partition" => None,
             _ => return Err(format!("{name} takes one host; write a step for each").into()),
         };
-        let some = if all { None } else { Some(one.unwrap_or(Host::Leader)) };
+        // For events that can apply to all hosts: `None` stands for all, and the leader is the default.
+        let target = if is_for_all { None } else { Some(single_host.unwrap_or(Host::Leader)) };
         Ok(What::Event(match name {
-            "kill-leader" => Event::Kill { host: Some(Host::Leader), lasting: for_a_while, power: false },
-            "kill" => Event::Kill { host: some, lasting: for_a_while, power: false },
-            "restart" => Event::Kill { host: some, lasting: RESTART, power: false },
-            "lose-power" => Event::Kill { host: some, lasting: for_a_while, power: true },
-            "pause" => Event::Pause { host: one.unwrap_or(Host::Leader), lasting: for_a_while },
+            "kill-leader" => Event::Kill { host: Some(Host::Leader), lasting: lasting_or_default, power: false },
+            "kill" => Event::Kill { host: target, lasting: lasting_or_default, power: false },
+            "restart" => Event::Kill { host: target, lasting: RESTART, power: false },
+            "lose-power" => Event::Kill { host: target, lasting: lasting_or_default, power: true },
+            "pause" => Event::Pause { host: single_host.unwrap_or(Host::Leader), lasting: lasting_or_default },
             "partition" if hosts.is_empty() => Event::Partition { hosts: vec![Host::Leader], lasting },
             "partition" => Event::Partition { hosts, lasting },
             "bad-network" => Event::BadNetwork { percent: step.percent.map_or(20, |_| percent), lasting },
             "heal" => Event::Heal,
-            "snapshot" => Event::Snapshot { host: if step.host.is_none() { None } else { some } },
+            "snapshot" => Event::Snapshot { host: if step.host.is_none() { None } else { target } },
             "transfer-leader" => {
                 let to = step.to.as_ref().map(|to| self.host(to)).transpose()?;
                 Event::TransferLeader { to: to.unwrap_or(Host::Follower) }
@@ -480,6 +492,7 @@ impl Reader<'_> {
         }))
     }
 
+    /// Reads an `upgrade`. Unless it must be refused, later steps are checked against the new module.
     fn upgrade(&mut self, step: &RawStep) -> Result<What, String> {
         let known: Vec<&str> = self.modules.keys().map(String::as_str).collect();
         let alias = step.module.clone().unwrap_or_default();

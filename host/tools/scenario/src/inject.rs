@@ -1,4 +1,5 @@
-//! Injects events into a cluster, both requested and random ones. What happens to a host happens to all of its machines.
+//! Injects events into a cluster, both requested and random ones. What happens to a host happens to all of its
+//! machines.
 
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ impl Cluster {
         }
     }
 
+    /// Sets the loss and the duplication of clients' messages back to the rates of the run's chaos.
     pub(crate) fn reset_delivery(&mut self) {
         let percent = |share: f64| (share.clamp(0.0, 1.0) * 100.0).round() as u8;
         let lose_percent = percent(self.chaos.lose_replies);
@@ -144,6 +146,7 @@ impl Cluster {
         Ok(ids)
     }
 
+    /// Kills hosts, and returns the line for the story.
     fn kill(&mut self, machine: usize, host: Option<Host>, lasting: Duration, power: bool) -> Result<String, Failure> {
         let down_for = micros(lasting);
         let ids = self.inject_on(machine, host, |target| {
@@ -153,6 +156,7 @@ impl Cluster {
         Ok(format!("host {}: {what}, back in {}", list(&ids), humantime::format_duration(lasting)))
     }
 
+    /// Partitions these hosts from the others, and returns the line for the story.
     fn split(&mut self, machine: usize, hosts: &[Host], lasting: Option<Duration>) -> Result<String, Failure> {
         let mut ids = Vec::new();
         for host in hosts {
@@ -163,6 +167,7 @@ impl Cluster {
         Ok(format!("host {}: partitioned from the others, {}", list(&ids), until(lasting)))
     }
 
+    /// Schedules the end of lost or duplicated replies, unless they last until the cluster is healed.
     fn end_delivery_fault(&mut self, lasting: Option<Duration>) {
         if let Some(lasting) = lasting {
             self.set_timer(micros(lasting), DELIVERY, 0);

@@ -62,8 +62,8 @@
 //! - **Refusals**: `expect_error` requires one, by its code and a part of its message; `may_fail = ["ABORTED"]` allows
 //!   some. Without either, a refusal fails the test.
 //! - **Callers**: a call or a read is anonymous, unless it has `caller = "ada"` (with a token, without roles) or
-//!   `caller = { principal = "user-{{client}}", kind = "certificate", roles = ["admin"], claims = { team = "a" } }`. The
-//!   module gets exactly this caller: the simulated hosts check no roles themselves.
+//!   `caller = { principal = "user-{{client}}", kind = "certificate", roles = ["admin"], claims = { team = "a" } }`.
+//!   The module gets exactly this caller: the simulated hosts check no roles themselves.
 //! - **Retries** are automatic: every write carries a session and is sent again, whichever host leads, until it is
 //!   answered, for 60 simulated seconds.
 //! - **Events**: `kill-leader`, `kill`, `restart`, `lose-power`, `pause` (with `host` and `lasting`), `partition`
@@ -89,12 +89,13 @@
 //! expect = [{ reminder = { text = "tea" } }]
 //! ```
 //!
-//! - **A stream** begins after all writes that have been answered. Its subscriber often loses it, and resumes at any host.
-//! - **`receive`** waits for the messages of everything that is committed, and up to 20 simulated seconds for as many as
-//!   it expects. Those since the last `receive` must be exactly the expected ones, in their order; `[]` expects none.
-//!   Without `expect` they are dropped.
-//! - **`advance-time`** sets all clocks forward, from one alarm to the next, and ends when all alarms up to its end have
-//!   fired. It needs a majority of the hosts for that. Alarms also fire while other steps let simulated time pass.
+//! - **A stream** begins after all writes that have been answered. Its subscriber often loses it, and resumes at any
+//!   host.
+//! - **`receive`** waits for the messages of everything that is committed, and up to 20 simulated seconds for as many
+//!   as it expects. Those since the last `receive` must be exactly the expected ones, in their order; `[]` expects
+//!   none. Without `expect` they are dropped.
+//! - **`advance-time`** sets all clocks forward, from one alarm to the next, and ends when all alarms up to its end
+//!   have fired. It needs a majority of the hosts for that. Alarms also fire while other steps let simulated time pass.
 //!
 //! # Several machines, and their calls
 //!
@@ -118,8 +119,9 @@
 //! expect = [{ json = { cents = 4500 } }]
 //! ```
 //!
-//! docs/modules/testing.md has all keys. Each machine is a Raft group of its own, and each of its leaders sends its calls with the
-//! [`Sender`](telegraft_machine::Sender) of a real host. A [`Cluster`] without a file has one machine, whose calls stay pending.
+//! docs/modules/testing.md has all keys. Each machine is a Raft group of its own, and each of its leaders sends its
+//! calls with the [`Sender`](telegraft_machine::Sender) of a real host. A [`Cluster`] without a file has one machine,
+//! whose calls stay pending.
 //!
 //! # In Rust
 //!

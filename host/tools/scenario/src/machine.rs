@@ -1,4 +1,5 @@
-//! One machine of a cluster: a Raft group in a world of its own, on the same hosts as the others. Owns which modules it has had.
+//! One machine of a cluster: a Raft group in a world of its own, on the same hosts as the others. Owns which modules it
+//! has had.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -133,7 +134,8 @@ impl Machine {
         }
     }
 
-    /// Prepares a call of the newest module that has a method with this name.
+    /// Encodes a request for the newest module that has a method with this name. The method decides whether it is a
+    /// write or a linearizable read. With `local`, it is a read of that host's state.
     pub fn ask_for(
         &self,
         name: &str,

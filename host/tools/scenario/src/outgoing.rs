@@ -1,5 +1,6 @@
-//! The modules' calls that are under way: the leaders' senders, what travels, and the entries that hosts have proposed for them.
-//! Owns the mishaps that a seed gives to calls. Times are those of the hosts' clocks, in microseconds since the Unix epoch.
+//! The modules' calls that are under way: the leaders' senders, what travels, and the entries that hosts have proposed
+//! for them. Owns the mishaps that a seed gives to calls. Times are those of the hosts' clocks, in microseconds since
+//! the Unix epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,8 @@ use crate::{
     service::Module,
 };
 
-/// Maximum number of a call's attempts that are lost. So a module that makes enough attempts gets its response with every seed.
+/// Maximum number of a call's attempts that are lost. So a module that makes enough attempts gets its response with
+/// every seed.
 const LOSSES_MAX: u32 = 2;
 /// Maximum time for the way to a server or another machine, usually and with a delay, in microseconds.
 const WAY_MAX_US: u64 = 3_000;
@@ -69,7 +71,7 @@ pub(crate) struct Fate {
     pub copy_us: Option<u64>,
 }
 
-/// Names a sender.
+/// Identifies a sender: one node's leadership of a machine in one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tenure {
     pub machine: usize,
@@ -103,7 +105,8 @@ impl Leading {
         }
     }
 
-    /// Passes the machine's changes to the sender. If the calls were replaced, returns the index of that.
+    /// Passes the machine's changes to the sender. Returns an index if the machine's calls were replaced at that entry,
+    /// so that this sender is obsolete.
     pub fn observe(&mut self, now_us: u64) -> Option<Index> {
         for (index, change) in self.changes.try_iter().flatten().collect::<Vec<_>>() {
             let held = if let CallChange::Ended(id) = &change { self.held.remove(id) } else { None };
@@ -122,9 +125,9 @@ impl Leading {
 pub(crate) enum Arrival {
     /// A sender learns how a task has ended.
     Report(Tenure, Report),
-    /// A request reaches its server. Its sender may wait, until a time.
+    /// A request reaches its server. Has the sender that waits for the response and its deadline; `None` if none waits.
     Request(Box<Sent>, Option<(Tenure, u64)>),
-    /// Calls reach their machine. With a shipment, their sender waits.
+    /// Calls reach their machine. Has their shipment if the sender waits for the reply.
     Calls(Tenure, DeliverRequest, Option<Box<Shipment>>),
 }
 
@@ -170,19 +173,18 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub fn new(seed: u64, Outside { servers, mishaps, modules }: Outside) -> Self {
-        let (senders, answered, losses, arrivals, rounds) = Default::default();
         Outgoing {
             may_send: false,
             servers: Servers::new(servers),
             modules,
-            senders,
-            answered,
+            senders: BTreeMap::new(),
+            answered: BTreeSet::new(),
             wakes_at: None,
             rng: Rng::with_seed(seed ^ 0x00ca_1150),
             mishaps,
-            losses,
-            arrivals,
-            rounds,
+            losses: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
+            rounds: BTreeMap::new(),
             number: 0,
         }
     }
@@ -195,7 +197,7 @@ impl Outgoing {
         *losses += u32::from(is_lost);
         let loss = is_lost.then(|| [Loss::Connection, Loss::Request, Loss::Response, Loss::Response][rng.usize(..4)]);
         let mut late = |rate: f64| {
-            // Most are short, so that they also overtake each other within one step.
+            // The shift makes most delays short, so that attempts also overtake each other within one step.
             let is_late = loss != Some(Loss::Connection) && rng.f64() < rate;
             is_late.then(|| rng.u64(DELAY_MAX_US / 2..DELAY_MAX_US) >> rng.u8(..8))
         };
@@ -207,9 +209,10 @@ impl Outgoing {
         self.rng.u64(100..WAY_MAX_US)
     }
 
-    pub fn travel(&mut self, until_us: u64, arrival: Arrival) {
+    /// Lets something arrive at the time `at_us`.
+    pub fn travel(&mut self, at_us: u64, arrival: Arrival) {
         self.number += 1;
-        self.arrivals.insert((until_us, self.number), arrival);
+        self.arrivals.insert((at_us, self.number), arrival);
     }
 
     /// Takes the next arrival, if it is due.
@@ -223,11 +226,12 @@ impl Outgoing {
     }
 
     /// Begins a round of at least one entry. Returns the number of the first one, which the others follow.
-    pub fn begin_round(&mut self, of: Tenure, purpose: Purpose, entries: usize, now_us: u64) -> u64 {
+    pub fn begin_round(&mut self, sender_id: Tenure, purpose: Purpose, entries: usize, now_us: u64) -> u64 {
         let first = self.number + 1;
         let deadline_us = now_us + ROUND_MAX_US;
         self.number += entries as u64;
-        self.rounds.insert(first, Round { of, purpose, outcomes: vec![None; entries], open: entries, deadline_us });
+        self.rounds
+            .insert(first, Round { of: sender_id, purpose, outcomes: vec![None; entries], open: entries, deadline_us });
         first
     }
 

@@ -1,4 +1,5 @@
-//! What steps see of the modules' calls: the requests that have arrived, and the pending calls, which they can answer by hand.
+//! What steps see of the modules' calls: the requests that have arrived, and the pending calls, which they can answer
+//! by hand.
 
 use std::fmt::Write as _;
 
@@ -98,7 +99,8 @@ impl Cluster {
         Waiting { committed: self.committed(), since: self.now() }
     }
 
-    /// Takes the selected requests that are new, or returns `None` while more are to come. At least `count` are expected.
+    /// Takes the selected requests that no step has seen yet. Returns `None` while fewer than `count` have arrived, or
+    /// a selected call is still on its way. After [`EXPECTED_WITHIN`] it returns whatever has arrived.
     pub(crate) fn take_requests(
         &mut self,
         filter: &Filter,
@@ -160,13 +162,14 @@ impl Cluster {
         Failure::Unsettled(format!("{text}\n  what to do: {advice}"))
     }
 
-    /// The calls of all machines, in their order. `None` while a machine has no running replica with its entry in `committed`.
+    /// The calls of all machines, in their order. `None` while a machine has no running replica with its entry in
+    /// `committed`.
     fn pending(&mut self, committed: &[Index], types: Option<&Method>) -> Result<Option<Vec<Pending>>, Failure> {
         let mut all = Vec::new();
         for machine in 0..self.machines.len() {
-            let least = committed.get(machine).copied().unwrap_or(0);
+            let index_min = committed.get(machine).copied().unwrap_or(0);
             let newest = self.machines[machine].world.newest_machine();
-            let Some(newest) = newest.filter(|newest| newest.applied_index() >= least) else { return Ok(None) };
+            let Some(newest) = newest.filter(|newest| newest.applied_index() >= index_min) else { return Ok(None) };
             newest.make_visible()?;
             let Some(reader) = newest.reader() else { continue };
             let mut listed = Vec::new();
@@ -189,13 +192,15 @@ impl Cluster {
         Ok(Some(all))
     }
 
+    /// Converts a listed call to what steps see. `types` has the messages for a call of a machine, if the step names
+    /// them.
     fn shown(&self, machine: usize, listed: ListedCall, types: Option<&Method>) -> Option<Pending> {
         let is_pending = listed.state() == CallState::Pending;
         let call = listed.call?;
         let from = &*self.machines[machine].name;
         let (shown, method, is_served) = match call.target.as_ref()? {
             Target::Request(request) => {
-                let Sent { shown, .. } = Sent::new((machine, from), &call, request);
+                let Sent { shown, .. } = Sent::new(machine, from, &call, request);
                 let is_served = self.outgoing.servers.serves(&shown);
                 (shown, None, is_served)
             }

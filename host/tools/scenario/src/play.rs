@@ -19,7 +19,7 @@ use crate::{
     machine::FIRST,
     matching::{at, find},
     pending::Waiting,
-    scenario::{Action, Asking, Branch, ByHand, Expect, Looking, Receive, Scenario, Step, What, Wrong},
+    scenario::{Action, Asking, Branch, ByHand, Expect, Looking, Mismatch, Receive, Scenario, Step, What, Wrong},
     service::{Method, Module},
     streams::{LOOK_EVERY, Receiving},
     tally::Tally,
@@ -59,6 +59,7 @@ struct Task<'a> {
     now: Now<'a>,
 }
 
+/// What a client of a branch is doing.
 enum Now<'a> {
     /// The client can continue.
     Ready,
@@ -92,13 +93,13 @@ impl Scenario {
     /// Plays one seed. `story` says whether the events are recorded as lines, which does not change them.
     pub fn play(&self, seed: u64, story: bool) -> Played {
         let setup = Setup { hosts: self.hosts, reuse: self.reuse, chaos: self.chaos, story };
-        let outside = |failure: &Failure| Wrong::of(None, "installing the module", failure);
+        let setup_failure = |failure: &Failure| Wrong::of(None, "installing the module", failure);
         let mut wrong = None;
         let mut cluster = None;
         let ended = caught(|| {
             match Cluster::of(seed, &self.machines, self.outside.clone(), setup) {
-                Err(failure) => wrong = Some(outside(&failure)),
-                Ok(made) => wrong = self.steps(seed, cluster.insert(made)).err(),
+                Err(failure) => wrong = Some(setup_failure(&failure)),
+                Ok(new_cluster) => wrong = self.steps(seed, cluster.insert(new_cluster)).err(),
             };
         });
         if let Err(what) = ended {
@@ -125,19 +126,21 @@ impl Scenario {
         cluster.check().map_err(|failure| Wrong::of(None, "the check after the last step", &failure))
     }
 
+    /// Runs all clients of a step's branches until each is done. A task's timers have its index in `tasks` as their
+    /// token, and its client has that index plus 1, because client 0 is the operator.
     fn step(&self, cluster: &mut Cluster, step: &Step, variables: &mut Variables) -> Result<(), Wrong> {
         let mut tasks = Vec::new();
         for branch in &step.branches {
             for number in 1..=branch.clients {
                 let mut variables = variables.clone();
                 variables.insert("client".to_owned(), Value::from(number));
-                let now = if let Some(after) = branch.after {
+                let state = if let Some(after) = branch.after {
                     cluster.timer(after, tasks.len() as u64);
                     Now::Waits
                 } else {
                     Now::Ready
                 };
-                tasks.push(Task { branch, client: tasks.len() + 1, variables, round: 1, next: 0, now });
+                tasks.push(Task { branch, client: tasks.len() + 1, variables, round: 1, next: 0, now: state });
             }
         }
         loop {
@@ -150,14 +153,14 @@ impl Scenario {
                 break;
             }
             // A failure while several branches run cannot be attributed to one of them.
-            let one = if let [task] = &tasks[..] { task.action() } else { step.first() };
-            cluster.step().map_err(|failure| wrong(one, &failure))?;
+            let blamed_action = if let [task] = &tasks[..] { task.action() } else { step.first() };
+            cluster.step().map_err(|failure| wrong(blamed_action, &failure))?;
             while let Some((client, answer)) = cluster.done.pop_front() {
-                let whose = |task: &&mut Task<'_>| match &task.now {
+                let is_recipient = |task: &&mut Task<'_>| match &task.now {
                     Now::Upgrades { .. } => client == 0,
                     _ => task.client == client,
                 };
-                if let Some(task) = tasks.iter_mut().find(whose) {
+                if let Some(task) = tasks.iter_mut().find(is_recipient) {
                     self.answered(cluster, task, answer)?;
                 }
             }
@@ -182,7 +185,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Starts the next action of a task.
+    /// Starts the next action of the task with the index `number`, or its next round, or marks it as done.
     fn start_next<'a>(&'a self, cluster: &mut Cluster, task: &mut Task<'a>, number: usize) -> Result<(), Wrong> {
         let Some(action) = task.branch.actions.get(task.next) else {
             task.round += 1;
@@ -202,8 +205,8 @@ impl Scenario {
                     fill(&asking.request, &task.variables).map_err(|what| failed(&Failure::bad_call(what)))?;
                 let caller = asking.caller.as_ref().map(|who| caller::described(&fill(who, &task.variables)?));
                 let caller = caller.transpose().map_err(|what| failed(&Failure::bad_call(what)))?.flatten();
-                let asked = cluster.machines[machine].ask_for(&asking.method, &request, caller, asking.local);
-                let (method, ask) = asked.map_err(|failure| failed(&failure))?;
+                let prepared = cluster.machines[machine].ask_for(&asking.method, &request, caller, asking.local);
+                let (method, ask) = prepared.map_err(|failure| failed(&failure))?;
                 if asking.is_live {
                     cluster.machines[machine].keep_live(&ask);
                 }
@@ -238,8 +241,10 @@ impl Scenario {
                 let Some(module) = self.modules.get(module) else { return Ok(()) };
                 let mut rest = cluster.machines[machine].installation(module);
                 *cluster.tally.events.entry("upgrade").or_default() += 1;
-                if let Some((words, body)) = rest.pop_front() {
-                    cluster.begin(0, machine, Ask::Write(words, body, None)).map_err(|failure| failed(&failure))?;
+                if let Some((description, body)) = rest.pop_front() {
+                    cluster
+                        .begin(0, machine, Ask::Write(description, body, None))
+                        .map_err(|failure| failed(&failure))?;
                     task.now = Now::Upgrades { module, expect, rest };
                 }
             }
@@ -263,34 +268,38 @@ impl Scenario {
                 })?;
                 let expect = asking.expect.filled(&task.variables);
                 let expect = expect.map_err(|what| wrong(action, &Failure::bad_call(what)))?;
-                if let Err(why) = expect.judge(&answer) {
+                if let Err(mismatch) = expect.judge(&answer) {
+                    // A local read may lag, so it only has to be as expected eventually.
                     if asking.local.is_some() && cluster.now() - since < EVENTUALLY {
                         cluster.timer(EVENTUALLY_EVERY, (task.client - 1) as u64);
                         task.now = Now::Asks { asking, method, ask, since };
                         return Ok(());
                     }
-                    return Err(not_as_expected(action, why));
+                    return Err(not_as_expected(action, mismatch));
                 }
                 task.save(&asking.save, &answer)?;
             }
             Now::Upgrades { module, expect, mut rest } => {
-                if let (Ok(_), Some((words, body))) = (&answer.outcome, rest.pop_front()) {
+                if let (Ok(_), Some((description, body))) = (&answer.outcome, rest.pop_front()) {
                     cluster
-                        .begin(0, machine, Ask::Write(words, body, None))
+                        .begin(0, machine, Ask::Write(description, body, None))
                         .map_err(|failure| wrong(action, &failure))?;
                     task.now = Now::Upgrades { module, expect, rest };
                     return Ok(());
                 }
                 let answer: Result<Value, Rejection> = answer.outcome.map(|_| Value::from("activated"));
-                expect.judge(&answer).map_err(|why| not_as_expected(action, why))?;
+                expect.judge(&answer).map_err(|mismatch| not_as_expected(action, mismatch))?;
                 if answer.is_ok() {
                     cluster.machines[machine].installed(module);
                 }
             }
             Now::Answers(by_hand) => {
                 let handled = answer.outcome.map(|_| Value::from("the handler has taken the result"));
-                let of_handler = |(what, expected, actual)| (format!("the handler's write: {what}"), expected, actual);
-                by_hand.handler.judge(&handled).map_err(|why| not_as_expected(action, of_handler(why)))?;
+                let of_handler = |mismatch: Mismatch| Mismatch {
+                    what: format!("the handler's write: {}", mismatch.what),
+                    ..mismatch
+                };
+                by_hand.handler.judge(&handled).map_err(|mismatch| not_as_expected(action, of_handler(mismatch)))?;
             }
             other => task.now = other,
         }
@@ -309,21 +318,22 @@ impl<'a> Task<'a> {
         self.action().map_or(FIRST, |action| action.machine)
     }
 
-    /// Looks whether the messages or the calls have come, or the time has advanced. If not, continues to wait.
-    fn look_again(&mut self, cluster: &mut Cluster, mut now: Now<'a>) -> Result<(), Wrong> {
-        let is_over = match &mut now {
+    /// Checks whether the wait that `state` describes is over: the messages or the calls have come, or the time has
+    /// advanced. If not, the task stays in that state, and a timer calls this again.
+    fn look_again(&mut self, cluster: &mut Cluster, mut state: Now<'a>) -> Result<(), Wrong> {
+        let is_over = match &mut state {
             Now::Advances(advance) => cluster.continue_advance(advance).map_err(|it| wrong(self.action(), &it))?,
             Now::Receives(receive, receiving) => self.receive(cluster, receive, receiving)?,
             Now::Looks(looking, None, waiting) => self.requests(cluster, looking, waiting)?,
             Now::Looks(looking, Some(by_hand), waiting) => self.answer(cluster, looking, by_hand, waiting)?,
             _ => {
-                self.now = now;
+                self.now = state;
                 return Ok(());
             }
         };
         if !is_over {
             cluster.timer(LOOK_EVERY, (self.client - 1) as u64);
-            self.now = now;
+            self.now = state;
         }
         Ok(())
     }
@@ -379,7 +389,8 @@ impl<'a> Task<'a> {
             let expected =
                 fill(expected, &self.variables).map_err(|it| wrong(self.action(), &Failure::bad_call(it)))?;
             if let Some(what) = at(name, &expected, &found) {
-                return Err(not_as_expected(self.action(), (what, expected.to_string(), found.to_string())));
+                let mismatch = Mismatch { what, expected: expected.to_string(), actual: found.to_string() };
+                return Err(not_as_expected(self.action(), mismatch));
             }
         }
         self.save(&looking.save, &Ok(found))
@@ -405,7 +416,8 @@ impl<'a> Task<'a> {
         for (name, path) in paths {
             let Some(value) = find(path, reply) else {
                 let what = format!("{path}, to be saved as {name}, is not in the reply");
-                return Err(not_as_expected(self.action(), (what, path.clone(), reply.to_string())));
+                let mismatch = Mismatch { what, expected: path.clone(), actual: reply.to_string() };
+                return Err(not_as_expected(self.action(), mismatch));
             };
             self.variables.insert(name.clone(), value.clone());
         }
@@ -454,7 +466,9 @@ fn wrong(action: Option<&Action>, failure: &Failure) -> Wrong {
     Wrong::of(action.map(|action| action.line), &words, failure)
 }
 
-fn not_as_expected(action: Option<&Action>, (what, expected, actual): (String, String, String)) -> Wrong {
+/// The failure of an action whose result is not the expected one.
+fn not_as_expected(action: Option<&Action>, mismatch: Mismatch) -> Wrong {
+    let Mismatch { what, expected, actual } = mismatch;
     Wrong {
         line: action.map(|action| action.line),
         step: action.map_or_else(|| "a step".to_owned(), Action::describe),

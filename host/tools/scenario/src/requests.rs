@@ -47,6 +47,7 @@ impl Cluster {
         self.send(number)
     }
 
+    /// Sends the next attempt of a client's request, and sets the timer for a retry. Fails once the request is too old.
     fn send(&mut self, number: usize) -> Result<(), Failure> {
         let now = self.now();
         let client = &mut self.clients[number];
@@ -62,22 +63,23 @@ impl Cluster {
         self.tally.retries += u64::from(current.tries > 1);
         let attempt = client.attempt;
         let machine = current.machine;
-        let known = client.leader;
-        let (request, at) = match (&current.ask, &current.command) {
+        let known_leader = client.leader;
+        let (request, local_host) = match (&current.ask, &current.command) {
             (Ask::Local(host, call), _) => (Request::Query(Consistency::Local, call.clone()), Some(*host)),
             (Ask::Linearizable(call), _) => (Request::Query(Consistency::Linearizable, call.clone()), None),
             (Ask::Write(..), Some(command)) => (Request::Write(command.clone()), None),
             (Ask::Write(..), None) => return Ok(()),
         };
-        let to_leader = known != 0 && matches!(request, Request::Write(_)) && self.rng.u8(..4) > 0;
-        let node = match at {
+        // One write in four goes to a random host although the leader is known.
+        let to_leader = known_leader != 0 && matches!(request, Request::Write(_)) && self.rng.u8(..4) > 0;
+        let node = match local_host {
             Some(host) => self.resolve(machine, host),
-            None if to_leader => known,
+            None if to_leader => known_leader,
             None => self.rng.u64(1..=self.hosts),
         };
-        let patience = self.rng.u64(250_000..1_200_000);
+        let retry_delay_us = self.rng.u64(250_000..1_200_000);
         self.machines[machine].world.ask(number, attempt, node, request);
-        self.wake(number, attempt, patience);
+        self.wake(number, attempt, retry_delay_us);
         Ok(())
     }
 
@@ -86,14 +88,15 @@ impl Cluster {
     }
 
     /// Handles a client's timer: no reply arrived in time, or a pause has ended.
-    pub(crate) fn client_wakes(&mut self, which: u64) -> Result<(), Failure> {
-        let number = usize::try_from(which >> ATTEMPT_BITS).unwrap_or(usize::MAX);
+    pub(crate) fn client_wakes(&mut self, token: u64) -> Result<(), Failure> {
+        let number = usize::try_from(token >> ATTEMPT_BITS).unwrap_or(usize::MAX);
         let now = self.now();
         let Some(client) = self.clients.get_mut(number) else { return Ok(()) };
-        let Some(current) = client.current.as_ref().filter(|_| client.attempt == which & ((1 << ATTEMPT_BITS) - 1))
-        else {
+        let Some(current) = &client.current else { return Ok(()) };
+        let timer_attempt = token & ((1 << ATTEMPT_BITS) - 1);
+        if client.attempt != timer_attempt {
             return Ok(());
-        };
+        }
         if !current.pausing {
             client.leader = 0;
             self.story.tell(now, || format!("{} received no reply and asks again", client.name));
@@ -109,11 +112,15 @@ impl Cluster {
         if current.pausing {
             return;
         }
-        let pause = match reply {
+        let pause_us = match reply {
             Reply::Applied { index, outcome, data } => {
-                let (client, request) = (client.name.clone(), client.requests);
-                let hash = outcome_hash(&outcome);
-                let acknowledged = Acknowledged { client, request, index, data, outcome: hash };
+                let acknowledged = Acknowledged {
+                    client: client.name.clone(),
+                    request: client.requests,
+                    index,
+                    data,
+                    outcome: outcome_hash(&outcome),
+                };
                 self.machines[current.machine].acknowledged.push(acknowledged);
                 return self.answered(number, index, outcome);
             }
@@ -128,24 +135,25 @@ impl Cluster {
         };
         current.pausing = true;
         let attempt = client.attempt;
-        if pause > 3_000 && !current.told_to_wait {
+        if pause_us > 3_000 && !current.told_to_wait {
             current.told_to_wait = true;
             self.story.tell(now, || format!("{} must try again later", client.name));
         }
-        self.wake(number, attempt, pause);
+        self.wake(number, attempt, pause_us);
     }
 
+    /// Ends a client's request, and queues its reply for the test.
     fn answered(&mut self, number: usize, index: Index, outcome: Outcome) {
         let now = self.now();
         let client = &mut self.clients[number];
         let Some(current) = client.current.take() else { return };
-        let said = match &outcome {
+        let summary = match &outcome {
             Ok(reply) => format!("{} bytes", reply.len()),
             Err(rejection) => format!("{}: {}", code_name(rejection.code()), rejection.message()),
         };
         self.story.tell(now, || {
             let tries = if current.tries > 1 { format!(", asked {} times", current.tries) } else { String::new() };
-            format!("{}: {} answered at index {index}{tries}: {said}", client.name, current.ask.describe())
+            format!("{}: {} answered at index {index}{tries}: {summary}", client.name, current.ask.describe())
         });
         self.done.push_back((number, Answer { index, outcome }));
     }

@@ -66,6 +66,7 @@ pub(crate) struct Action {
     pub what: What,
 }
 
+/// What an action does.
 #[derive(Clone, Debug)]
 pub(crate) enum What {
     Call(Box<Asking>),
@@ -148,11 +149,19 @@ pub(crate) enum Expect {
     ReplyOr(Vec<Code>, Option<Value>),
 }
 
+/// How a result differs from the expected one.
+#[derive(Debug)]
+pub(crate) struct Mismatch {
+    /// What is wrong.
+    pub what: String,
+    pub expected: String,
+    pub actual: String,
+}
+
 impl Expect {
-    /// Compares an answer with the expectation. If it differs, returns what is wrong, what was expected, and the actual
-    /// answer.
-    pub fn judge(&self, answer: &Result<Value, Rejection>) -> Result<(), (String, String, String)> {
-        let shown = match answer {
+    /// Compares an answer with the expectation.
+    pub fn judge(&self, answer: &Result<Value, Rejection>) -> Result<(), Mismatch> {
+        let actual = match answer {
             Ok(reply) => reply.to_string(),
             Err(rejection) => format!("{}: {}", code_name(rejection.code()), rejection.message()),
         };
@@ -161,30 +170,26 @@ impl Expect {
             (Expect::Reply(Some(expected)) | Expect::ReplyOr(_, Some(expected)), Ok(reply)) => {
                 match difference(expected, reply) {
                     None => Ok(()),
-                    Some(what) => Err((what, expected.to_string(), shown)),
+                    Some(what) => Err(Mismatch { what, expected: expected.to_string(), actual }),
                 }
             }
             (Expect::ReplyOr(codes, _), Err(rejection)) if codes.contains(&rejection.code()) => Ok(()),
             (Expect::Reply(expected) | Expect::ReplyOr(_, expected), Err(_)) => {
                 let expected = expected.as_ref().map_or_else(|| "a reply".to_owned(), Value::to_string);
-                Err(("it was refused".to_owned(), expected, shown))
+                Err(Mismatch { what: "it was refused".to_owned(), expected, actual })
             }
             (Expect::Rejection { code, message }, answer) => {
-                let code = code.map_or("any code", code_name);
                 let message = message.as_deref().unwrap_or_default();
+                let has_code =
+                    |rejection: &Rejection| code.is_none_or(|code| code_name(code) == code_name(rejection.code()));
+                let what = match answer {
+                    Ok(_) => "it was not refused",
+                    Err(rejection) if has_code(rejection) && rejection.message().contains(message) => return Ok(()),
+                    Err(_) => "it was refused with a different error",
+                };
+                let code = code.map_or("any code", code_name);
                 let expected = if message.is_empty() { code.to_owned() } else { format!("{code}: …{message}…") };
-                match answer {
-                    Ok(_) => Err(("it was not refused".to_owned(), expected, shown)),
-                    Err(rejection) => {
-                        let fits = (code == "any code" || code == code_name(rejection.code()))
-                            && rejection.message().contains(message);
-                        if fits {
-                            Ok(())
-                        } else {
-                            Err(("it was refused with a different error".to_owned(), expected, shown))
-                        }
-                    }
-                }
+                Err(Mismatch { what: what.to_owned(), expected, actual })
             }
         }
     }

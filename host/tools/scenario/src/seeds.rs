@@ -104,6 +104,16 @@ pub struct Seeds<'a> {
     pub stop: &'a AtomicBool,
 }
 
+/// What the threads of a run have collected so far.
+#[derive(Default)]
+struct RunTotals {
+    passed: u64,
+    /// The sum of the counters of the seeds that passed.
+    tally: Tally,
+    /// The lowest seed that failed.
+    first_failure: Option<Played>,
+}
+
 /// Keeps the messages of simulated hosts' panics for the reports of their seeds, instead of printing them. Applies to
 /// the whole process.
 pub fn quiet_panics() {
@@ -126,10 +136,10 @@ impl Scenario {
     /// Those of [`Scenario::run`].
     pub fn run_seeds(&self, run: &Seeds<'_>) -> Result<Report, NotPassed> {
         quiet_panics();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let next = AtomicU64::new(run.seeds.start);
         let failed_at = AtomicU64::new(u64::MAX);
-        let collected: Mutex<(u64, Tally, Option<Played>)> = Mutex::default();
+        let collected: Mutex<RunTotals> = Mutex::default();
         let worker = || {
             while !run.stop.load(Relaxed) {
                 let seed = next.fetch_add(1, Relaxed);
@@ -141,10 +151,10 @@ impl Scenario {
                 (run.progress)(&played);
                 let mut collected = collected.lock();
                 if played.wrong.is_none() {
-                    collected.0 += 1;
-                    collected.1.add(&played.tally);
+                    collected.passed += 1;
+                    collected.tally.add(&played.tally);
                 } else if seed < failed_at.fetch_min(seed, Relaxed) {
-                    collected.2 = Some(played);
+                    collected.first_failure = Some(played);
                 }
             }
         };
@@ -155,13 +165,15 @@ impl Scenario {
                 scope.spawn(worker);
             }
         });
-        let (passed, tally, failed) = collected.into_inner();
-        let report = Report { passed, tally, wall: begun.elapsed() };
-        let Some(played) = failed else { return Ok(report) };
+        let RunTotals { passed, tally, first_failure } = collected.into_inner();
+        let report = Report { passed, tally, wall: started_at.elapsed() };
+        let Some(played) = first_failure else { return Ok(report) };
+        // Seeds run without a story, which costs time. So the failed one is played again, and must give the same
+        // events.
         let replayed = self.play(played.seed, true);
-        let same = replayed.digest == played.digest;
+        let is_reproduced = replayed.digest == played.digest;
         let wrong = match (replayed.wrong.clone(), played.wrong) {
-            (Some(wrong), _) if same => wrong,
+            (Some(wrong), _) if is_reproduced => wrong,
             (_, Some(mut wrong)) => {
                 wrong.what += "\n  in addition, replaying the seed gave different events: please report this with the module and the scenario";
                 wrong

@@ -1,5 +1,5 @@
-//! Carries out what the senders of the machines' leaders decide: takes requests to the servers and calls to other machines, and
-//! proposes the entries. It has the place of a host's sockets and timers.
+//! Carries out what the senders of the machines' leaders decide: takes requests to the servers and calls to other
+//! machines, and proposes the entries. It replaces the sockets and timers of a real host.
 
 use std::{collections::BTreeMap, sync::mpsc};
 
@@ -58,14 +58,15 @@ impl Cluster {
         while let Some(arrival) = self.outgoing.take_arrival(now_us) {
             self.arrive(arrival, now_us)?;
         }
-        for of in self.outgoing.senders.keys().copied().collect::<Vec<_>>() {
-            while self.machines[of.machine].world.machine_of(of.node).is_some()
-                && let Some(task) = self.outgoing.senders.get_mut(&of).and_then(|it| it.sender.next_task(now_us))
+        for sender_id in self.outgoing.senders.keys().copied().collect::<Vec<_>>() {
+            while self.machines[sender_id.machine].world.machine_of(sender_id.node).is_some()
+                && let Some(task) = self.outgoing.senders.get_mut(&sender_id).and_then(|it| it.sender.next_task(now_us))
             {
-                self.carry_out(of, task, now_us)?;
+                self.carry_out(sender_id, task, now_us)?;
             }
         }
-        // What is overdue waits for a paused host. The hosts' ticks cause steps too.
+        // Set a timer for what is due next, unless one is set for about that time. Something that is overdue waits for
+        // a paused host, and needs no timer: the hosts' ticks cause steps too.
         if let Some(delay) = self.outgoing.next_us().and_then(|next_us| next_us.checked_sub(now_us + 1))
             && self.outgoing.wakes_at.is_none_or(|at| self.now() + delay + WAKE_SLACK_US < at)
         {
@@ -84,20 +85,29 @@ impl Cluster {
         })
     }
 
-    /// Gives each leader of a machine with calls a sender, and its changes. A sender ends with its term or its process.
+    /// Passes a machine's changes to the senders of its leaders, and starts a sender for a leader that has none. A
+    /// sender ends with its term or its process, or when the machine's calls are replaced.
     fn follow_leaders(&mut self, machine: usize) -> Result<(), Failure> {
         let leaders: Vec<_> = self.machines[machine].world.nodes().filter_map(|it| Some((it.id, it.leads?))).collect();
-        self.outgoing.senders.retain(|of, _| of.machine != machine || leaders.contains(&(of.node, of.term)));
+        self.outgoing
+            .senders
+            .retain(|sender_id, _| sender_id.machine != machine || leaders.contains(&(sender_id.node, sender_id.term)));
         for (node, term) in leaders {
-            let known = self.outgoing.senders.keys().copied().find(|of| (of.machine, of.node) == (machine, node));
-            let own_from = if let Some(of) = known {
+            let existing = self
+                .outgoing
+                .senders
+                .keys()
+                .copied()
+                .find(|sender_id| (sender_id.machine, sender_id.node) == (machine, node));
+            let own_from = if let Some(sender_id) = existing {
                 let now_us = self.clock_us();
-                let Some(replaced) = self.outgoing.senders.get_mut(&of).and_then(|it| it.observe(now_us)) else {
+                let Some(replaced) = self.outgoing.senders.get_mut(&sender_id).and_then(|it| it.observe(now_us)) else {
                     continue;
                 };
-                self.outgoing.senders.remove(&of);
+                self.outgoing.senders.remove(&sender_id);
                 replaced + 1
             } else {
+                // The first entry of this leader's term.
                 let committed = &self.machines[machine].world.judge().committed;
                 committed.partition_point(|committed| committed.entry.term < term) as Index + 1
             };
@@ -106,44 +116,47 @@ impl Cluster {
         Ok(())
     }
 
-    /// Reads the pending calls, if there are any and the leader has applied the entries of all earlier ones.
-    fn begin_sending(&mut self, of: Tenure) -> Result<(), Failure> {
+    /// Starts a sender, once the leader has applied the entries of all earlier leaders, and if it has pending calls.
+    fn begin_sending(&mut self, sender_id: Tenure) -> Result<(), Failure> {
         let now_us = self.clock_us();
-        let Some(machine) = self.machines[of.machine].world.machine_of(of.node) else { return Ok(()) };
-        if machine.applied_index() < of.own_from || machine.reader().is_none_or(|it| it.call_totals().pending == 0) {
+        let Some(machine) = self.machines[sender_id.machine].world.machine_of(sender_id.node) else { return Ok(()) };
+        if machine.applied_index() < sender_id.own_from
+            || machine.reader().is_none_or(|it| it.call_totals().pending == 0)
+        {
             return Ok(());
         }
         machine.make_visible()?;
         let Some(reader) = machine.reader() else { return Ok(()) };
-        let (tell, changes) = mpsc::channel();
-        reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
-        let sender = reader.sender(of.own_from, now_us)?;
-        self.outgoing.senders.insert(of, Leading { sender, changes, held: BTreeMap::new() });
+        let (change_sender, changes) = mpsc::channel();
+        reader.listen_to_calls(Some(Box::new(move |changes| drop(change_sender.send(changes)))));
+        let sender = reader.sender(sender_id.own_from, now_us)?;
+        self.outgoing.senders.insert(sender_id, Leading { sender, changes, held: BTreeMap::new() });
         Ok(())
     }
 
-    fn carry_out(&mut self, of: Tenure, task: Task, now_us: u64) -> Result<(), Failure> {
+    /// Begins a task that a sender has handed out.
+    fn carry_out(&mut self, sender_id: Tenure, task: Task, now_us: u64) -> Result<(), Failure> {
         match task {
             Task::Request(mut slot, _) => {
-                self.fill(of, std::slice::from_mut(&mut slot))?;
-                self.request(of, &slot, now_us);
+                self.fill(sender_id, std::slice::from_mut(&mut slot))?;
+                self.request(sender_id, &slot, now_us);
                 Ok(())
             }
             Task::Ship(mut shipment) => {
-                self.fill(of, &mut shipment.slots)?;
-                self.ship(of, Box::new(shipment), now_us)
+                self.fill(sender_id, &mut shipment.slots)?;
+                self.ship(sender_id, Box::new(shipment), now_us)
             }
             Task::Propose(entries) => {
                 let commands = entries.iter().map(|end| command(Body::EndCalls(end.clone()))).collect();
-                self.propose((of.machine, of.node), commands, of, Purpose::Results(entries))
+                self.propose(sender_id.machine, sender_id.node, commands, sender_id, Purpose::Results(entries))
             }
         }
     }
 
     /// Reads the calls that a sender does not have at hand.
-    fn fill(&mut self, of: Tenure, slots: &mut [Slot]) -> Result<(), Failure> {
+    fn fill(&mut self, sender_id: Tenure, slots: &mut [Slot]) -> Result<(), Failure> {
         if slots.iter().any(|slot| slot.call.is_none())
-            && let Some(machine) = self.machines[of.machine].world.machine_of(of.node)
+            && let Some(machine) = self.machines[sender_id.machine].world.machine_of(sender_id.node)
         {
             machine.make_visible()?;
             machine.reader().map(|reader| reader.fill(slots)).transpose()?;
@@ -151,129 +164,133 @@ impl Cluster {
         Ok(())
     }
 
-    /// Keeps a task until its first call has ended.
-    fn hold(&mut self, of: Tenure, id: u64, to: &str, report: Report) {
-        self.tell_of(of.machine, || format!("call {id} of {to}: {BY_HAND}"));
-        if let Some(leading) = self.outgoing.senders.get_mut(&of) {
+    /// Parks a task that only a step can answer. The sender gets `report` when the task's first call, `id`, has ended.
+    fn hold(&mut self, sender_id: Tenure, id: u64, to: &str, report: Report) {
+        self.tell_of(sender_id.machine, || format!("call {id} of {to}: {BY_HAND}"));
+        if let Some(leading) = self.outgoing.senders.get_mut(&sender_id) {
             leading.held.insert(id, report);
         }
     }
 
     /// Draws what happens to an attempt, and records it. `id` is its first call.
-    fn fate(&mut self, of: Tenure, id: u64, what: impl FnOnce() -> String) -> Fate {
-        let fate = self.outgoing.fate((of.machine, id));
-        let loss = fate.loss.map(|loss| match loss {
+    fn fate(&mut self, sender_id: Tenure, id: u64, what: impl FnOnce() -> String) -> Fate {
+        let faults = self.outgoing.fate((sender_id.machine, id));
+        let loss = faults.loss.map(|loss| match loss {
             Loss::Connection => ("lose-call", "; there is no connection"),
             Loss::Request => ("lose-call", "; it is lost"),
             Loss::Response => ("lose-call", "; its answer is lost"),
         });
-        let delay = fate.delay_us.map(|_| ("delay-call", "; it is delayed"));
-        let mishaps = [loss, delay, fate.copy_us.map(|_| ("repeat-call", "; it is repeated"))].into_iter().flatten();
+        let delay = faults.delay_us.map(|_| ("delay-call", "; it is delayed"));
+        let mishaps = [loss, delay, faults.copy_us.map(|_| ("repeat-call", "; it is repeated"))].into_iter().flatten();
         mishaps.clone().for_each(|(name, _)| *self.tally.events.entry(name).or_default() += 1);
         let words = || mishaps.map(|(_, words)| words).collect::<String>();
-        self.tell_of(of.machine, || format!("host {} sends {}{}", of.node, what(), words()));
-        fate
+        self.tell_of(sender_id.machine, || format!("host {} sends {}{}", sender_id.node, what(), words()));
+        faults
     }
 
     /// Begins an attempt of an HTTP call.
-    fn request(&mut self, of: Tenure, slot: &Slot, now_us: u64) {
-        let ends = |attempt| Report::Attempted(slot.id, attempt);
+    fn request(&mut self, sender_id: Tenure, slot: &Slot, now_us: u64) {
+        let report_of = |attempt| Report::Attempted(slot.id, attempt);
         let Some((call, Some(Target::Request(request)))) = slot.call.as_ref().map(|call| (call, &call.target)) else {
-            let gone = ends(Attempt::Postponed("the call is gone".to_owned()));
-            return self.outgoing.travel(now_us, Arrival::Report(of, gone));
+            let gone = report_of(Attempt::Postponed("the call is gone".to_owned()));
+            return self.outgoing.travel(now_us, Arrival::Report(sender_id, gone));
         };
-        let sent = Box::new(Sent::new((of.machine, &self.machines[of.machine].name), call, request));
+        let sent = Box::new(Sent::new(sender_id.machine, &self.machines[sender_id.machine].name, call, request));
         if !self.outgoing.servers.serves(&sent.shown) {
-            return self.hold(of, slot.id, &request.url, ends(Attempt::Postponed(BY_HAND.to_owned())));
+            return self.hold(sender_id, slot.id, &request.url, report_of(Attempt::Postponed(BY_HAND.to_owned())));
         }
-        let fate = self.fate(of, slot.id, || format!("call {}, {} {}", slot.id, request.method, request.url));
-        let way_us = self.outgoing.way_us();
+        let faults = self.fate(sender_id, slot.id, || format!("call {}, {} {}", slot.id, request.method, request.url));
+        let latency_us = self.outgoing.way_us();
         let timeout_us = u64::from(request.timeout_ms) * 1_000;
-        if let Some(copy_us) = fate.copy_us {
+        if let Some(copy_us) = faults.copy_us {
             self.outgoing.travel(now_us + copy_us, Arrival::Request(sent.clone(), None));
         }
-        let there_us = fate.delay_us.unwrap_or(way_us);
-        let failure = match fate.loss {
+        let request_delay_us = faults.delay_us.unwrap_or(latency_us);
+        let failure = match faults.loss {
             Some(Loss::Connection) => Attempt::NotConnected(NOT_CONNECTED.to_owned()),
             Some(Loss::Request) => Attempt::Broken(BROKEN.to_owned()),
             Some(Loss::Response) => {
-                self.outgoing.travel(now_us + there_us, Arrival::Request(sent, None));
+                self.outgoing.travel(now_us + request_delay_us, Arrival::Request(sent, None));
                 Attempt::Broken(BROKEN.to_owned())
             }
             None => {
-                // An attempt that took too long would be one more loss.
-                let arrival = Arrival::Request(sent, Some((of, now_us + timeout_us)));
-                return self.outgoing.travel(now_us + there_us.min(timeout_us / 2), arrival);
+                // The delay is capped, because an attempt that timed out would be one more loss than the seed allows.
+                let arrival = Arrival::Request(sent, Some((sender_id, now_us + timeout_us)));
+                return self.outgoing.travel(now_us + request_delay_us.min(timeout_us / 2), arrival);
             }
         };
-        self.outgoing.travel(now_us + way_us, Arrival::Report(of, ends(failure)));
+        self.outgoing.travel(now_us + latency_us, Arrival::Report(sender_id, report_of(failure)));
     }
 
-    /// Takes the next step with calls of a machine. Its group is its number plus 1, and it keeps its name.
-    fn ship(&mut self, of: Tenure, shipment: Box<Shipment>, now_us: u64) -> Result<(), Failure> {
+    /// Takes the next step with a shipment of calls to another machine. In the simulation, a machine's group is its
+    /// number plus 1, and its name never moves to another machine.
+    fn ship(&mut self, sender_id: Tenure, shipment: Box<Shipment>, now_us: u64) -> Result<(), Failure> {
         let name = shipment.name.clone();
         let first = shipment.slots.first().map_or(0, |slot| slot.id);
         let Some(to) = self.machines.iter().position(|machine| machine.name == *name && !shipment.is_drop) else {
-            self.hold(of, first, &name, Report::Shipped(shipment, Shipped::Postponed(BY_HAND.to_owned())));
+            self.hold(sender_id, first, &name, Report::Shipped(shipment, Shipped::Postponed(BY_HAND.to_owned())));
             return Ok(());
         };
-        let receiver = Receiver { group: to as u64 + 1, epoch: 0, caller: self.machines[of.machine].caller.clone() };
+        let receiver =
+            Receiver { group: to as u64 + 1, epoch: 0, caller: self.machines[sender_id.machine].caller.clone() };
         let request = match shipment.step(Ok(receiver), |_| true) {
             Step::Deliver(request) | Step::Recall(request) => request,
             Step::Route(route) => {
                 let commands = vec![command(Body::SetRoute(route))];
-                return self.propose((of.machine, of.node), commands, of, Purpose::Route(shipment));
+                return self.propose(sender_id.machine, sender_id.node, commands, sender_id, Purpose::Route(shipment));
             }
             Step::Refuse(code, why) => {
                 self.outgoing
-                    .travel(now_us, Arrival::Report(of, Report::Shipped(shipment, Shipped::Refused(code, why))));
+                    .travel(now_us, Arrival::Report(sender_id, Report::Shipped(shipment, Shipped::Refused(code, why))));
                 return Ok(());
             }
         };
-        let fate = self.fate(of, first, || {
+        let faults = self.fate(sender_id, first, || {
             let ids: Vec<_> = request.calls.iter().map(|call| call.id.to_string()).collect();
             format!("call {} to {name}", ids.join(", "))
         });
-        let way_us = self.outgoing.way_us();
-        if let Some(copy_us) = fate.copy_us {
-            self.outgoing.travel(now_us + copy_us, Arrival::Calls(of, request.clone(), None));
+        let latency_us = self.outgoing.way_us();
+        if let Some(copy_us) = faults.copy_us {
+            self.outgoing.travel(now_us + copy_us, Arrival::Calls(sender_id, request.clone(), None));
         }
-        let there_us = now_us + fate.delay_us.unwrap_or(way_us);
-        if fate.loss.is_none() {
-            self.outgoing.travel(there_us, Arrival::Calls(of, request, Some(shipment)));
+        let arrival_us = now_us + faults.delay_us.unwrap_or(latency_us);
+        if faults.loss.is_none() {
+            self.outgoing.travel(arrival_us, Arrival::Calls(sender_id, request, Some(shipment)));
             return Ok(());
         }
-        if fate.loss == Some(Loss::Response) {
-            self.outgoing.travel(there_us, Arrival::Calls(of, request, None));
+        if faults.loss == Some(Loss::Response) {
+            self.outgoing.travel(arrival_us, Arrival::Calls(sender_id, request, None));
         }
-        self.outgoing.travel(now_us + way_us, Arrival::Report(of, unanswered(shipment, BROKEN)));
+        self.outgoing.travel(now_us + latency_us, Arrival::Report(sender_id, unanswered(shipment, BROKEN)));
         Ok(())
     }
 
+    /// Delivers a report to its sender, a request to its server, or calls to their machine's leader.
     fn arrive(&mut self, arrival: Arrival, now_us: u64) -> Result<(), Failure> {
         match arrival {
-            Arrival::Report(of, report) => {
-                if let Some(leading) = self.outgoing.senders.get_mut(&of) {
+            Arrival::Report(sender_id, report) => {
+                if let Some(leading) = self.outgoing.senders.get_mut(&sender_id) {
                     leading.report(report, now_us);
                 }
             }
             Arrival::Request(sent, waiting) => self.serve(&sent, waiting, now_us)?,
-            Arrival::Calls(of, request, shipment) => {
+            Arrival::Calls(sender_id, request, shipment) => {
                 let to = usize::try_from(request.group - 1).map_err(Failure::unable)?;
                 let world = &self.machines[to].world;
-                if let Some(leader) = world.current_leader().filter(|leader| world.connects(of.node, *leader)) {
+                if let Some(leader) = world.current_leader().filter(|leader| world.connects(sender_id.node, *leader)) {
                     let commands = request.calls.iter().map(|call| delivery_command(&request, call)).collect();
-                    self.propose((to, leader), commands, of, Purpose::Deliveries(request, shipment))?;
+                    self.propose(to, leader, commands, sender_id, Purpose::Deliveries(request, shipment))?;
                 } else if let Some(shipment) = shipment {
-                    // An election takes simulated time, like entries.
-                    self.outgoing.begin_round(of, Purpose::Deliveries(request, Some(shipment)), 1, now_us);
+                    // No leader is reachable. A round without entries makes the sender wait until the round's deadline,
+                    // in simulated time, which an election needs.
+                    self.outgoing.begin_round(sender_id, Purpose::Deliveries(request, Some(shipment)), 1, now_us);
                 }
             }
         }
         Ok(())
     }
 
-    /// Lets a server answer a request.
+    /// Lets a server answer a request. `waiting` has the sender that waits for the response, and its deadline.
     fn serve(&mut self, sent: &Sent, waiting: Option<(Tenure, u64)>, now_us: u64) -> Result<(), Failure> {
         let (machine, id) = sent.call;
         let served = self.outgoing.servers.arrive(sent, waiting.is_some())?;
@@ -286,32 +303,34 @@ impl Cluster {
             Served::NoAnswer => format!("call {id} arrives at its server, which does not answer"),
             Served::Broken => format!("call {id} arrives at its server, which closes the connection"),
         });
-        let Some((of, deadline_us)) = waiting else { return Ok(()) };
-        let back_us = now_us + self.outgoing.way_us();
+        let Some((sender_id, deadline_us)) = waiting else { return Ok(()) };
+        let return_us = now_us + self.outgoing.way_us();
         let (at_us, attempt) = match served {
             Served::Response(response, after) if now_us + micros(after) < deadline_us => {
                 let pause_us = retry_after_us(&response);
-                (back_us + micros(after), Attempt::Responded(response, pause_us))
+                (return_us + micros(after), Attempt::Responded(response, pause_us))
             }
             Served::Response(..) | Served::NoAnswer => {
                 (deadline_us, Attempt::TimedOut("the server did not answer in time".to_owned()))
             }
-            Served::Broken => (back_us, Attempt::Broken(BROKEN.to_owned())),
-            Served::Down => (back_us, Attempt::NotConnected(NOT_CONNECTED.to_owned())),
+            Served::Broken => (return_us, Attempt::Broken(BROKEN.to_owned())),
+            Served::Down => (return_us, Attempt::NotConnected(NOT_CONNECTED.to_owned())),
         };
-        self.outgoing.travel(at_us, Arrival::Report(of, Report::Attempted(id, attempt)));
+        self.outgoing.travel(at_us, Arrival::Report(sender_id, Report::Attempted(id, attempt)));
         Ok(())
     }
 
-    /// Lets a machine's node propose entries, in their order.
+    /// Lets a machine's node propose entries, in their order, on behalf of a sender. The machine is the sender's own,
+    /// or the one that it calls.
     fn propose(
         &mut self,
-        (machine, node): (usize, NodeId),
+        machine: usize,
+        node: NodeId,
         commands: Vec<Command>,
-        of: Tenure,
+        sender_id: Tenure,
         purpose: Purpose,
     ) -> Result<(), Failure> {
-        let first = self.outgoing.begin_round(of, purpose, commands.len().max(1), self.clock_us());
+        let first = self.outgoing.begin_round(sender_id, purpose, commands.len().max(1), self.clock_us());
         let machine = &mut self.machines[machine];
         let submit = |(command, number)| machine.world.submit(number, node, command).map_err(|it| machine.broken(it));
         commands.into_iter().zip(first..).try_for_each(submit)

@@ -1,4 +1,5 @@
-//! The HTTP servers of a scenario: which requests each takes, what it answers, and what has arrived. Owns how steps see a call.
+//! The HTTP servers of a scenario: which requests each takes, what it answers, and what has arrived. Owns how steps see
+//! a call.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -151,8 +152,8 @@ struct Identity {
 }
 
 impl Sent {
-    /// The request of a call of the machine with this number and this name.
-    pub fn new((machine, from): (usize, &str), call: &OutgoingCall, request: &OutgoingRequest) -> Self {
+    /// The request of a call that the machine with the number `machine` and the name `from` makes.
+    pub fn new(machine: usize, from: &str, call: &OutgoingCall, request: &OutgoingRequest) -> Self {
         let own_key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
         let key = own_key.map_or(&request.idempotency_key, |header| &header.value).clone();
         let mut headers = Map::new();
@@ -197,7 +198,9 @@ impl Servers {
         self.keys.contains_key(&call)
     }
 
-    /// Takes a request to the first server that selects it. One whose sender does not wait uses up no answer.
+    /// Takes a request to the first server that selects it, and returns that server's behavior for this attempt. A
+    /// request whose sender does not wait uses up none of the server's answers. Fails if a call comes with another
+    /// idempotency key than before.
     pub fn arrive(&mut self, sent: &Sent, is_awaited: bool) -> Result<Served, Violation> {
         let server = self.servers.iter().find(|server| server.filter.selects(&sent.shown));
         let attempts = self.attempts.entry(sent.identity.clone()).or_default();

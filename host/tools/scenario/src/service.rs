@@ -52,15 +52,15 @@ impl Module {
     /// Fails if a cluster would refuse the component.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Failure> {
         let bytes = bytes.into();
-        let seen = shared_compiler()?.inspect(&bytes).map_err(Failure::unable)?;
-        let label = format!("{} {}", seen.name, seen.version);
-        let pool = DescriptorPool::decode(&*seen.service).map_err(|error| {
+        let inspection = shared_compiler()?.inspect(&bytes).map_err(Failure::unable)?;
+        let label = format!("{} {}", inspection.name, inspection.version);
+        let pool = DescriptorPool::decode(&*inspection.service).map_err(|error| {
             let what = format!("{label}: its service descriptors cannot be read");
             Failure::unable(anyhow::Error::new(error).context(what))
         })?;
         let all = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
         let methods = all.map(|method| Method::new(&method)).collect();
-        Ok(Module { bytes, digest: seen.digest, label, methods, pool })
+        Ok(Module { bytes, digest: inspection.digest, label, methods, pool })
     }
 
     /// The name and version that the module declares.
@@ -74,12 +74,14 @@ impl Module {
         let full = self.methods.iter().find(|method| method.name == wanted);
         full.or_else(|| {
             let mut bare = self.methods.iter().filter(|method| method.name.rsplit('/').next() == Some(wanted));
-            bare.next().filter(|_| bare.next().is_none())
+            let first = bare.next()?;
+            bare.next().is_none().then_some(first)
         })
     }
 
-    /// A write of another machine, by the full names of its request and its reply. The error lists the module's messages.
-    pub(crate) fn write_with(&self, [request, reply]: [&str; 2]) -> Result<Method, String> {
+    /// Describes a write of another machine, by the full names of its request and its reply. The error lists the
+    /// module's messages.
+    pub(crate) fn write_with(&self, request: &str, reply: &str) -> Result<Method, String> {
         let message = |name: &str| {
             self.pool.get_message_by_name(name).ok_or_else(|| {
                 let all = self.pool.all_messages().map(|message| message.full_name().to_owned());

@@ -1,5 +1,5 @@
-//! Subscriptions to a module's streaming methods. Their subscribers lose their streams often, and resume at any host, so each
-//! test also shows that the module's selection of topics can be resumed.
+//! Subscriptions to a module's streaming methods. Their subscribers lose their streams often, and resume at any host,
+//! so each test also shows that the module's selection of topics can be resumed.
 
 use std::time::Duration;
 
@@ -18,9 +18,10 @@ use crate::{
     service::Method,
 };
 
-/// Pause between two looks at something that a test waits for.
+/// Interval at which a test checks for something that it waits for.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// How long messages and calls are waited for that nothing committed has caused, in simulated microseconds.
+/// How long a step waits for expected messages and calls that no committed entry has caused yet, in simulated
+/// microseconds.
 pub(crate) const EXPECTED_WITHIN: Micros = 20_000_000;
 
 /// A wait for the messages of a stream.
@@ -47,7 +48,8 @@ impl Cluster {
         self.open_stream(FIRST, method, ask, answer)
     }
 
-    /// Waits until a stream has the messages of all committed entries. Returns those since the last call, as protobuf JSON.
+    /// Waits until a stream has the messages of all committed entries. Returns those since the last call, as protobuf
+    /// JSON.
     ///
     /// # Errors
     /// Returns [`Failure::Rejected`] if the module has refused to resume the stream. Also fails if a rule is violated.
@@ -83,18 +85,20 @@ impl Cluster {
     /// Takes a stream's new messages, or returns `None` if more are to come.
     pub(crate) fn received(&mut self, stream: &mut Stream, wait: &Receiving) -> Result<Option<Vec<Value>>, Failure> {
         let Stream { machine, subscriber, method, taken } = stream;
-        let seen = self.machines.get(*machine).and_then(|machine| machine.world.subscribers().nth(*subscriber));
-        let (Some(seen), Some(&through)) = (seen, wait.through.get(*machine)) else {
+        let subscription = self.machines.get(*machine).and_then(|machine| machine.world.subscribers().nth(*subscriber));
+        let (Some(subscription), Some(&through)) = (subscription, wait.through.get(*machine)) else {
             return Err(Failure::bad_call("the stream belongs to another cluster"));
         };
-        check_not_ended(seen, method)?;
-        let new = seen.received.get(*taken..).unwrap_or_default();
+        check_not_ended(subscription, method)?;
+        let new = subscription.received.get(*taken..).unwrap_or_default();
         let waited = self.now() - wait.since;
-        if seen.position.complete_through() < through && waited > ANSWER_WITHIN {
+        if subscription.position.complete_through() < through && waited > ANSWER_WITHIN {
             let what = format!("the stream of {}", method.name);
             return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_WITHIN) });
         }
-        if seen.position.complete_through() < through || new.len() < wait.count && waited < EXPECTED_WITHIN {
+        let is_behind = subscription.position.complete_through() < through;
+        let expects_more = new.len() < wait.count && waited < EXPECTED_WITHIN;
+        if is_behind || expects_more {
             return Ok(None);
         }
         let mut messages = Vec::new();
@@ -107,15 +111,16 @@ impl Cluster {
         }
         *taken += messages.len();
         let count = messages.len();
-        let position = seen.position;
-        let streams = seen.streams;
+        let position = subscription.position;
+        let streams = subscription.streams;
         self.tell(|| format!("{}: {count} messages up to {position}, in stream number {streams}", method.name));
         Ok(Some(messages))
     }
 }
 
-fn check_not_ended(seen: &Subscribed, method: &Method) -> Result<(), Failure> {
-    match (&seen.refused, seen.skipped.first()) {
+/// Fails if the module has refused to resume the stream, or its subscriber has missed events.
+fn check_not_ended(subscription: &Subscribed, method: &Method) -> Result<(), Failure> {
+    match (&subscription.refused, subscription.skipped.first()) {
         (Some(Refused::Rejected(rejection)), _) => Err(Failure::Rejected(rejection.clone())),
         (Some(Refused::NoSelection), _) => {
             Err(Failure::bad_reply(format!("the reply of {} is not a telegraft.v1.TopicSelection", method.name)))

@@ -50,6 +50,7 @@ fn each_text(value: &Value, with: &mut dyn FnMut(&str) -> Result<Value, String>)
     })
 }
 
+/// Replaces the variables in one text. `value_of` returns `None` for a variable that does not exist.
 fn replace(text: &str, value_of: &mut dyn FnMut(&str) -> Option<Value>) -> Result<Value, String> {
     if let Some(rest) = text.strip_prefix("$$") {
         return Ok(Value::String(format!("${rest}")));
@@ -58,21 +59,21 @@ fn replace(text: &str, value_of: &mut dyn FnMut(&str) -> Option<Value>) -> Resul
     if let Some(name) = text.strip_prefix('$').filter(|name| is_name(name)) {
         return value_of(name).ok_or_else(|| missing(name));
     }
-    let mut done = String::new();
+    let mut result = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         let Some((name, behind)) = after.split_once("}}") else { break };
         let name = name.trim();
         let value = value_of(name).ok_or_else(|| missing(name))?;
-        done.push_str(before);
+        result.push_str(before);
         match value {
-            Value::String(words) => done.push_str(&words),
-            other => done.push_str(&other.to_string()),
+            Value::String(words) => result.push_str(&words),
+            other => result.push_str(&other.to_string()),
         }
         rest = behind;
     }
-    done.push_str(rest);
-    Ok(Value::String(done))
+    result.push_str(rest);
+    Ok(Value::String(result))
 }
 
 #[cfg(test)]

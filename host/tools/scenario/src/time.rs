@@ -35,11 +35,13 @@ struct Due {
 
 /// An advance of the time that is under way.
 pub(crate) struct Advance {
-    /// The time that all clocks are to reach, in microseconds since the Unix epoch. `None`: until all calls are settled.
+    /// The time that all clocks are to reach, in microseconds since the Unix epoch. `None`: until all calls are
+    /// settled.
     until_us: Option<u64>,
     /// The newest entry of each machine that is known to be committed. Older states say nothing about the alarms.
     committed: Vec<Index>,
-    /// The entries that subscribers must have reached before the next jump, which may let their events leave the window.
+    /// The entries that subscribers must have reached before the next jump, which may let their events leave the
+    /// window.
     delivered: Option<Vec<Index>>,
     jumps: u32,
     /// When the clocks have last jumped.
@@ -47,8 +49,8 @@ pub(crate) struct Advance {
 }
 
 impl Cluster {
-    /// Sets the clocks of all hosts forward, and waits until all alarms that become due have fired, each at its time. One that
-    /// fails is tried again, and then parked, as on a host. Faults with a duration do not end earlier by this.
+    /// Sets the clocks of all hosts forward, and waits until all alarms that become due have fired, each at its time.
+    /// One that fails is tried again, and then parked, as on a host. Faults with a duration do not end earlier by this.
     ///
     /// # Errors
     /// Fails if alarms cannot fire, or never stop firing, or if a rule is violated.
@@ -74,7 +76,9 @@ impl Cluster {
         Advance { until_us: None, committed: self.committed(), delivered: None, jumps: 0, since: self.now() }
     }
 
-    /// Lets the clocks jump if nothing is left to do at their time. Returns whether the advance is complete.
+    /// Takes one step of an advance. If nothing is left to do at the clocks' time, lets them jump to the next alarm or
+    /// attempt of a call, or to the end of the advance. Returns whether the advance is complete; if not, the caller
+    /// lets simulated time pass, and calls this again.
     pub(crate) fn continue_advance(&mut self, advance: &mut Advance) -> Result<bool, Failure> {
         let waited = self.now() - advance.since;
         if waited > ANSWER_WITHIN {
@@ -96,9 +100,11 @@ impl Cluster {
         let now_us = self.clock_us();
         let to_us = next_us.unwrap_or(until_us);
         if to_us <= now_us {
+            // The clocks are there already. Either the advance is complete, or the hosts have yet to do what is due.
             advance.delivered = None;
             return Ok(next_us.is_none());
         }
+        // Subscribers must catch up first, because a jump may let their events leave the window.
         let delivered = advance.delivered.get_or_insert_with(|| advance.committed.clone());
         let is_behind = |(machine, index): (&Machine, &Index)| {
             machine.world.subscribers().any(|seen| seen.refused.is_none() && seen.position.complete_through() < *index)
@@ -116,11 +122,15 @@ impl Cluster {
             }
             _ => self.machines.iter_mut().for_each(|machine| machine.world.advance_clocks(to_us - now_us)),
         }
-        (advance.delivered, advance.jumps, advance.since) = (None, advance.jumps + 1, self.now());
+        advance.delivered = None;
+        advance.jumps += 1;
+        advance.since = self.now();
         Ok(false)
     }
 
-    /// What is due next, in states that have the entries `committed`, which it raises. `None` while that is not known.
+    /// What is due next in all machines, according to the newest replica of each. Raises `committed` to the indexes of
+    /// those replicas. Returns `None` while that is not known: a replica is behind `committed`, pending calls have no
+    /// sender yet, or entries for calls are in flight.
     fn due(&mut self, committed: &mut [Index]) -> Option<Due> {
         let earlier = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
         let mut due = Due { alarm_us: None, call_us: self.outgoing.next_us(), calls: 0 };
@@ -130,7 +140,10 @@ impl Cluster {
             let reader = newest.reader()?;
             let alarms = reader.alarm_summary();
             let calls = reader.call_totals();
-            *committed = Some(index).filter(|index| index >= committed)?;
+            if index < *committed {
+                return None;
+            }
+            *committed = index;
             if calls.pending > 0 && !self.has_sender(machine, index) {
                 return None;
             }

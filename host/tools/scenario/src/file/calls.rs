@@ -1,4 +1,5 @@
-//! Reads what a scenario's file says about the modules' calls: its servers, its mishaps, and the steps `requests` and `answer`.
+//! Reads what a scenario's file says about the modules' calls: its servers, its mishaps, and the steps `requests` and
+//! `answer`.
 
 use std::time::Duration;
 
@@ -103,26 +104,29 @@ impl Reader<'_> {
         Ok(Server { filter, answers: answers.iter().map(answer).collect::<Result<_, _>>()? })
     }
 
+    /// Reads a step `requests`, which checks what has arrived at the servers for `url`.
     pub(super) fn requests(&mut self, step: &RawStep, url: &str, more: &[&str]) -> Result<What, Why> {
         step.only("requests", &[&["requests", "method", "when", "expect", "save"], more].concat())?;
-        let looking = self.looking(step, url, REQUEST_FIELDS)?;
-        let overlaps = |server: &Server| server.filter.covers(url) || looking.filter.covers(&server.filter.to);
+        let selection = self.looking(step, url, REQUEST_FIELDS)?;
+        let overlaps = |server: &Server| server.filter.covers(url) || selection.filter.covers(&server.filter.to);
         if !has_variables(url) {
             check_url(url)?;
             if !self.outside.servers.iter().any(overlaps) {
                 return Err(format!("no request of {url} can arrive: add a [[server]] with this url").into());
             }
         }
-        match &looking.expect {
+        match &selection.expect {
             Some(Value::Array(all)) => all.iter().try_for_each(|one| check_fields("expect", one, REQUEST_FIELDS))?,
             Some(_) => return Err("requests expects a list: write expect = [{ ... }], or [] for none".into()),
             None => {}
         }
-        Ok(What::Requests(Box::new(looking)))
+        Ok(What::Requests(Box::new(selection)))
     }
 
+    /// Reads a step `answer`, which gives a pending call its result. The form of `to` decides which keys the step and
+    /// the call may have: it is a URL, the name of a machine that the scenario does not run, or a pattern for both.
     pub(super) fn answer(&mut self, step: &RawStep, to: &str, more: &[&str]) -> Result<What, Why> {
-        let (what, own, fields) = match to {
+        let (what, result_keys, fields) = match to {
             _ if to == "*" || has_variables(to) => {
                 ("answer", &["response", "reply", "types"][..], [REQUEST_FIELDS, &["to", "request"]].concat())
             }
@@ -140,12 +144,12 @@ impl Reader<'_> {
         };
         step.only(
             what,
-            &[&["answer", "method", "when", "expect", "save", "error", "expect_error"], own, more].concat(),
+            &[&["answer", "method", "when", "expect", "save", "error", "expect_error"], result_keys, more].concat(),
         )?;
-        let looking = self.looking(step, to, &fields)?;
-        looking.expect.iter().try_for_each(|expect| check_fields("expect", expect, &fields))?;
+        let selection = self.looking(step, to, &fields)?;
+        selection.expect.iter().try_for_each(|expect| check_fields("expect", expect, &fields))?;
         let types = step.types.as_ref().map(|types| {
-            let find = |module: &Module| module.write_with([&types.request, &types.reply]);
+            let find = |module: &Module| module.write_with(&types.request, &types.reply);
             let other = |why| self.outside.modules.iter().find_map(|module| find(module).ok()).ok_or(why);
             find(&self.active[self.machine]).or_else(other)
         });
@@ -157,10 +161,12 @@ impl Reader<'_> {
             }
             (None, Some(value), None) => {
                 self.check_known(uses(&value))?;
-                types
-                    .iter()
-                    .filter(|_| uses(&value).is_empty())
-                    .try_for_each(|it| it.encode_reply(&value).map(drop))?;
+                // A reply with variables can be encoded only during the run.
+                if let Some(method) = &types
+                    && uses(&value).is_empty()
+                {
+                    method.encode_reply(&value)?;
+                }
                 Given::Reply(value)
             }
             (None, None, Some(RawCallError { code, message, may_have_arrived })) => {
@@ -173,7 +179,7 @@ impl Reader<'_> {
                 return Err(format!("an answer has exactly one of {forms}").into());
             }
         };
-        Ok(What::Answer(Box::new(looking), Box::new(ByHand { result, types, handler: self.expect(step, None)? })))
+        Ok(What::Answer(Box::new(selection), Box::new(ByHand { result, types, handler: self.expect(step, None)? })))
     }
 
     /// Reads which calls of `to` a step selects, and what it expects and saves. Such calls have these fields.

@@ -227,6 +227,7 @@ pub(super) fn json(value: Option<&toml::Value>) -> anyhow::Result<Option<Value>>
     }
 }
 
+/// Converts a TOML value to protobuf's JSON.
 pub(super) fn plain(value: &toml::Value) -> Value {
     match value {
         toml::Value::String(text) => Value::String(text.clone()),

@@ -56,10 +56,10 @@ fn machines_get_each_call_once_and_in_order_during_faults() {
     );
     let events = passes(&scenario, 6).tally.events;
     assert!(["lose-call", "repeat-call", "delay-call"].iter().all(|name| events[name] >= 3), "{events:?}");
-    let told = scenario.play(1, true);
-    let silent = scenario.play(1, false);
-    assert_eq!(told.digest, silent.digest);
-    assert!(told.story.iter().any(|line| line.contains("bank/b: HOST")), "{:#?}", told.story);
+    let with_story = scenario.play(1, true);
+    let without_story = scenario.play(1, false);
+    assert_eq!(with_story.digest, without_story.digest);
+    assert!(with_story.story.iter().any(|line| line.contains("bank/b: HOST")), "{:#?}", with_story.story);
 }
 
 #[test]

@@ -106,8 +106,8 @@ fn mistakes_with_streams_and_time_are_found_before_a_run() {
         ("event = \"advance-time\"", "needs by"),
         ("event = \"advance-time\"\nby = \"101y\"", "at most 100 years"),
     ] {
-        let said = chain(&scenario_of(BEACON, &format!("[[step]]\n{keys}")).unwrap_err());
-        assert!(said.contains(part), "{part} is not in: {said}");
+        let message = chain(&scenario_of(BEACON, &format!("[[step]]\n{keys}")).unwrap_err());
+        assert!(message.contains(part), "{part} is not in: {message}");
     }
 }
 
@@ -129,8 +129,8 @@ fn a_stream_that_is_checked_again_continues_or_ends() -> Result<(), Failure> {
     steps.extend(["a", "b"].into_iter().flat_map(|key| [json!({ "recheck": key }), json!({ "send": { "key": key } })]));
     cluster.call("Run", json!({ "steps": steps }))?;
     assert_eq!(cluster.receive(&mut kept)?.len(), 1);
-    let said = chain(&cluster.receive(&mut lost).unwrap_err());
-    assert!(said.contains("nobody may listen"), "{said}");
+    let message = chain(&cluster.receive(&mut lost).unwrap_err());
+    assert!(message.contains("nobody may listen"), "{message}");
     Ok(())
 }
 

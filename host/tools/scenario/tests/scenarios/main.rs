@@ -99,8 +99,8 @@ fn a_wrong_expectation_fails_at_its_line_with_both_sides() {
     assert_eq!((failed.wrong.line, failed.played.seed), (Some(9), 0));
     assert_eq!(failed.wrong.expected.as_deref(), Some(r#"{"version":20}"#));
     assert_eq!(failed.wrong.actual.as_deref(), Some(r#"{"version":"21"}"#));
-    let told = failed.to_string();
-    assert!(told.starts_with("test.toml:9: call kv.v1.Kv/Put: reply.version is \"21\", expected 20"), "{told}");
+    let message = failed.to_string();
+    assert!(message.starts_with("test.toml:9: call kv.v1.Kv/Put: reply.version is \"21\", expected 20"), "{message}");
     assert!(
         failed.played.story.iter().any(|line| line.contains("EVENT kill-leader: host")),
         "{:?}",

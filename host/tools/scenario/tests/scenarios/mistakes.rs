@@ -10,9 +10,9 @@ fn refused(text: &str, line: Option<usize>, part: &str) {
         Ok(_) => panic!("it was accepted:\n{text}"),
         Err(mistake) => mistake,
     };
-    let said = chain(&mistake);
-    assert_eq!(mistake.line, line, "{said}\n{text}");
-    assert!(said.contains(part), "{part} is not in: {said}");
+    let message = chain(&mistake);
+    assert_eq!(mistake.line, line, "{message}\n{text}");
+    assert!(message.contains(part), "{part} is not in: {message}");
 }
 
 /// A step after an empty line, so that it begins in line 2.
