@@ -1,8 +1,8 @@
-//! Finds the groups that this host leads in vain: its heartbeats arrive, but its entries do not, as on a link that loses large
-//! packets. Owns how long a leader waits for a commit before it gives way.
+//! Finds the groups whose leader on this host is *blocked*: its heartbeats arrive, but its entries do not, as on a link
+//! that loses large packets. Owns how long a leader waits for a commit before it steps down.
 //!
-//! A transfer needs a follower with the whole log, so it cannot help. Instead the leader's messages are dropped until the others
-//! have elected another one. To Raft, this is a network that loses messages.
+//! A transfer of leadership cannot help, because it needs a follower with the whole log. Instead the leader's messages
+//! are dropped until the others have elected another leader. To Raft, this is a network that loses messages.
 
 use std::{
     collections::BTreeMap,
@@ -20,31 +20,40 @@ use crate::group::state::GroupState;
 
 /// Interval of the checks.
 pub const INTERVAL: Duration = Duration::from_millis(250);
-/// How long a leader waits for a commit of small entries. It doubles each time that the host was held up, so that leadership comes
-/// to rest if all links are slow.
+/// How long a leader waits for a commit of small entries. It doubles each time that the host was held up, so that
+/// leadership stops moving if all links are slow.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The rate at which large entries must travel, in bytes a second.
 const RATE_MIN: u64 = 64 << 10;
-/// The longest first wait, however large they are.
+/// The longest timeout before any doubling, however large the entries are.
 const PATIENCE_MAX: Duration = Duration::from_secs(30);
 /// Number of the followers' syncs that are waited for on top.
 const SYNCS: u32 = 4;
 /// Number of the longest election timeouts in which the others must elect a leader. Then this host takes part again.
 const ELECTIONS: u32 = 5;
 
+/// How far a group has got. Any change of it restarts the wait for a commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ProgressMark {
+    term: Term,
+    commit: Index,
+    /// The sum of the followers' match indexes, each counted up to the commit index.
+    followers_sum: Index,
+}
+
 /// A group that makes no progress.
 struct Waiting {
-    /// Its term, its commit index, and the sum of its followers' indexes.
-    place: (Term, Index, Index),
+    mark: ProgressMark,
     waited: Duration,
-    patience: Duration,
+    /// It is fixed when the wait begins, because what is proposed later does not delay this commit.
+    timeout: Duration,
 }
 
 /// The groups of one host that wait for a commit.
 #[derive(Default)]
 pub struct Blocked {
     waiting: BTreeMap<u64, Waiting>,
-    /// Those that give way, and for how much longer.
+    /// The groups in which this host is stepping down, and for how much longer its messages are dropped.
     giving_way: Vec<(Arc<GroupState>, Duration)>,
 }
 
@@ -54,43 +63,34 @@ impl Blocked {
         !self.giving_way.is_empty()
     }
 
-    /// Call it after each [`INTERVAL`] of the groups' time, with those that are awake.
+    /// Steps down in each group that has waited too long for a commit. Call it after each [`INTERVAL`] of the groups'
+    /// time, with the groups that are awake.
     pub fn check<'g>(&mut self, host: &HostState, awake: impl Iterator<Item = &'g Arc<GroupState>>) {
-        self.giving_way.retain_mut(|(group, left)| {
-            *left = left.saturating_sub(INTERVAL);
-            let continues = !left.is_zero() && [0, host.id()].contains(&group.leader());
-            group.gives_way.store(continues, Relaxed);
-            continues
-        });
-        let waits = |group: &&Arc<GroupState>| {
+        self.continue_stepping_down(host);
+        let awaits_commit = |group: &&Arc<GroupState>| {
             group.positions.commit.get() < group.positions.last.get() && group.leads() && !group.gives_way.load(Relaxed)
         };
+        // Stepping down helps only if the others could commit without this host.
         let uncommitted: Vec<_> =
-            awake.filter(waits).filter_map(|group| Some((group, others_could_commit(host, group)?))).collect();
-        // All groups share the links. What is proposed later does not delay this commit.
+            awake.filter(awaits_commit).filter_map(|group| Some((group, others_could_commit(host, group)?))).collect();
+        // All groups share the links, so each may have to wait for the bytes of all.
         let bytes: u64 = uncommitted.iter().map(|(group, _)| group.positions.uncommitted_bytes.get()).sum();
         let doublings = if host.delays.is_held_up() { 0 } else { host.delays.times_held_up() };
-        let patience = (PATIENCE + Duration::from_secs(bytes / RATE_MIN)).min(PATIENCE_MAX) * (1 << doublings);
-        let before = std::mem::take(&mut self.waiting);
+        let new_timeout = (PATIENCE + Duration::from_secs(bytes / RATE_MIN)).min(PATIENCE_MAX) * (1 << doublings);
+        let earlier_waits = std::mem::take(&mut self.waiting);
         for (group, disk_time) in uncommitted {
-            let others = group.members().voters.into_iter().filter(|id| *id != host.id());
-            // A follower that catches up is progress too, unless it has all that is committed.
-            let commit = group.positions.commit.get();
-            let place = (
-                group.leadership().term,
-                commit,
-                others.map(|id| group.match_index(id).min(commit)).fold(0, u64::wrapping_add),
-            );
-            let known = before.get(&group.id).filter(|known| known.place == place);
-            let (waited, patience) =
-                known.map_or((Duration::ZERO, patience), |known| (known.waited + INTERVAL, known.patience));
-            if waited < patience + disk_time * SYNCS {
-                self.waiting.insert(group.id, Waiting { place, waited, patience });
+            let mark = ProgressMark::read(host, group);
+            let wait = match earlier_waits.get(&group.id) {
+                Some(earlier) if earlier.mark == mark => Waiting { waited: earlier.waited + INTERVAL, ..*earlier },
+                _ => Waiting { mark, waited: Duration::ZERO, timeout: new_timeout },
+            };
+            if wait.waited < wait.timeout + disk_time * SYNCS {
+                self.waiting.insert(group.id, wait);
                 continue;
             }
             tracing::info!(
                 group = group.id,
-                ?waited,
+                waited = ?wait.waited,
                 "no entry is committed: this host lets the others elect a leader"
             );
             host.delays.links_are_blocked();
@@ -98,9 +98,33 @@ impl Blocked {
             self.giving_way.push((group.clone(), host.settings.raft.election_max * ELECTIONS));
         }
     }
+
+    /// Lets a group's messages pass again once another host leads, or the others have had their time to elect one.
+    fn continue_stepping_down(&mut self, host: &HostState) {
+        self.giving_way.retain_mut(|(group, remaining)| {
+            *remaining = remaining.saturating_sub(INTERVAL);
+            let continues = !remaining.is_zero() && [0, host.id()].contains(&group.leader());
+            group.gives_way.store(continues, Relaxed);
+            continues
+        });
+    }
 }
 
-/// The longest disk time of the other voters that are well, if these are a majority. One that gets a snapshot is not well.
+impl ProgressMark {
+    fn read(host: &HostState, group: &GroupState) -> Self {
+        let followers = group.members().voters.into_iter().filter(|id| *id != host.id());
+        let commit = group.positions.commit.get();
+        Self {
+            term: group.leadership().term,
+            commit,
+            // A follower that catches up is progress too, until it has all that is committed.
+            followers_sum: followers.map(|id| group.match_index(id).min(commit)).fold(0, u64::wrapping_add),
+        }
+    }
+}
+
+/// The longest sync time among the other voters that are up, fit to lead, and not fetching a snapshot. `None` if those
+/// voters are no majority.
 fn others_could_commit(host: &HostState, group: &GroupState) -> Option<Duration> {
     let disk_ms = |id: NodeId| {
         let needs_snapshot = group.snapshots.last_sent(id).is_some_and(|at| at.elapsed() < PATIENCE_MAX);
@@ -109,5 +133,8 @@ fn others_could_commit(host: &HostState, group: &GroupState) -> Option<Duration>
     };
     let voters = group.members().voters;
     let times: Vec<u32> = voters.iter().copied().filter_map(disk_ms).collect();
-    times.iter().max().filter(|_| times.len() > voters.len() / 2).map(|ms| Duration::from_millis((*ms).into()))
+    if times.len() <= voters.len() / 2 {
+        return None;
+    }
+    times.iter().max().map(|ms| Duration::from_millis((*ms).into()))
 }

@@ -1,5 +1,5 @@
-//! What this host still knows of the replicas that it has given up, because the directory has placed their machines on other
-//! hosts: their promises, which a new replica must keep if the machine returns ([`Promised`]).
+//! What this host still knows of the replicas that it has given up, because the directory has placed their machines on
+//! other hosts: their promises, which a new replica must keep if the machine returns ([`Promised`]).
 //!
 //! Each group has a file in the folder `given-up` of the data folder.
 

@@ -1,5 +1,6 @@
-//! This host's replica of one Raft group, which belongs to the directory or to a module's machine. Owns the group's state, its
-//! tasks, and the threads that all groups share. Knows nothing of what runs on top of it. This file starts and stops a replica.
+//! This host's replica of one Raft group, which belongs to the directory or to a module's machine. Owns the group's
+//! state, its tasks, and the threads that all groups share. Knows nothing of what runs on top of it. This file starts
+//! and stops a replica.
 //!
 //! | module | owns |
 //! |---|---|
@@ -93,6 +94,25 @@ pub struct Shared {
     pub moves: Arc<Moves>,
 }
 
+/// What a replica starts from, apart from its log and its machine.
+pub struct ReplicaSetup<'a> {
+    /// The number of its group.
+    pub group_id: u64,
+    /// The voters with which the group was created.
+    pub first_voters: &'a [NodeId],
+    /// The promises of an earlier replica of the group on this host.
+    pub given_up: Option<GivenUp>,
+    /// An operator's orders to resume the machine after crashes.
+    pub resumption: Option<Resumption>,
+}
+
+impl<'a> ReplicaSetup<'a> {
+    /// The setup of the directory's replica, which has no earlier promises and no orders to resume.
+    pub fn for_directory(first_voters: &'a [NodeId]) -> Self {
+        Self { group_id: DIRECTORY_GROUP, first_voters, given_up: None, resumption: None }
+    }
+}
+
 /// The replica of a group on this host.
 pub struct Replica {
     /// The group's state.
@@ -105,7 +125,7 @@ pub struct Replica {
     pub transfers: Transfers,
     /// Compares the group's log with those of the other hosts.
     pub forks: Forks,
-    /// Look at the machine after each change.
+    /// The callbacks that run after each change of the machine.
     pub observers: Observers,
     /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
     behind_until: Index,
@@ -117,19 +137,18 @@ pub struct Replica {
 thread_safe!(Replica: group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks);
 
 impl Replica {
-    /// Starts the group `id`, whose first members are `first_voters`. `given_up` has the promises of an earlier replica on
-    /// this host. Must be called within the runtime.
+    /// Starts a replica with the log `reader` and an open machine. Must be called within the runtime.
     ///
     /// # Errors
     ///
     /// Fails if log and machine do not belong together, or if the system lacks a resource.
     pub fn start<S: LogReader>(
         shared: &Shared,
-        id: u64,
-        (first_voters, given_up, resumption): (&[NodeId], Option<GivenUp>, Option<Resumption>),
+        setup: ReplicaSetup<'_>,
         reader: S,
         mut machine: Box<dyn Machine>,
     ) -> anyhow::Result<Self> {
+        let ReplicaSetup { group_id: id, first_voters, given_up, resumption } = setup;
         let Shared { host, groups, log, pools, forward, faults, damage, moves, .. } = shared;
         let applied = machine.applied_index();
         let group = GroupState::resumed(id, applied, resumption.unwrap_or_default(), damage.clone());
@@ -152,6 +171,7 @@ impl Replica {
             DIRECTORY_GROUP => Some(OpenMachines::outside(&group)),
             _ => pools.open.try_enter(&group),
         };
+        // Too many machines are open. This one opens its files again when it has work.
         if place.is_none() {
             machine.close()?;
         }
@@ -174,7 +194,8 @@ impl Replica {
         let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
         let follow =
             members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone(), moves.clone());
-        // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
+        // Each group has these tasks, which almost always wait. They box their rare work, so that their futures are
+        // small.
         let tasks = vec![
             spawn_task("proposals", faults.clone(), proposals),
             spawn_task("members", faults.clone(), follow),
@@ -193,9 +214,10 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Whether host `own`, which is this one, votes in the group, so that it has nearly all entries.
-    pub fn votes(&self, own: NodeId) -> bool {
-        self.group.applied_index() >= self.behind_until && self.group.members().voters.contains(&own)
+    /// Whether this host, whose id is `own_id`, is a voter of the group, and so has nearly all entries. A replica that
+    /// has returned to this host counts only once it has caught up with the earlier one.
+    pub fn votes(&self, own_id: NodeId) -> bool {
+        self.group.applied_index() >= self.behind_until && self.group.members().voters.contains(&own_id)
     }
 
     /// Waits until this host knows everything that was committed in the group before this call, including changes of
@@ -254,7 +276,7 @@ fn new_node<S: LogReader>(
         ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
     };
     let mut raft = Raft::new(config, GroupReader::new(reader, group.clone()))?;
-    // One host begins the first election at once, each time another one.
+    // In a new group, one host campaigns at once, so that nobody waits for a timeout. The host differs between groups.
     if is_new && first_leader(first_voters, group.id) == Some(host.id()) {
         raft.campaign();
     }

@@ -1,5 +1,5 @@
-//! Compares a machine's time with this host's clock, and owns when the difference is reported. That time never decreases, so after a
-//! leader whose clock was ahead, it stands still until the other clocks have reached it.
+//! Compares a machine's time with this host's clock, and owns when the difference is reported. That time never
+//! decreases, so after a leader whose clock was ahead, it stands still until the other clocks have reached it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -39,13 +39,13 @@ pub async fn watch(machine: MachineReader, mut applied: watch::Receiver<Index>) 
     let mut was_ahead = false;
     loop {
         applied.mark_unchanged();
-        let trouble = trouble(&machine);
-        match &trouble {
-            Some(trouble) if !was_ahead => tracing::error!("{trouble}"),
+        let problem = trouble(&machine);
+        match &problem {
+            Some(problem) if !was_ahead => tracing::error!("{problem}"),
             None if was_ahead => tracing::info!("the machine's time is no longer ahead of this host's clock"),
             _ => {}
         }
-        was_ahead = trouble.is_some();
+        was_ahead = problem.is_some();
         if !was_ahead {
             let _ = applied.changed().await;
         }

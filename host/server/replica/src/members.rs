@@ -31,19 +31,19 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for one step. After that the step is attempted again if it is still needed.
 const STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving, unless the
-/// host's moves are sending data.
+/// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving, unless
+/// the host's moves are sending data.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Size from which a machine moves by snapshot. Its entries would be written to the new host's log, merged there with those of all
-/// other machines several times, and applied again.
+/// Size from which a machine moves by snapshot. Its entries would be written to the new host's log, merged there with
+/// those of all other machines several times, and applied again.
 const SNAPSHOT_BYTES_MIN: u64 = 2 << 20;
 
 /// Interval at which a move that waits checks whether it has become urgent, or is no longer paused.
 const URGENCY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of intervals by which a learner's log may be behind the leader's when it gets a vote. A number of entries alone would
-/// say little: they may be large.
+/// Number of intervals by which a learner's log may be behind the leader's when it gets a vote. A number of entries
+/// alone would say little: they may be large.
 const INTERVALS_BEHIND_MAX: usize = 10;
 
 /// Tells each group of this host when its record in the directory changes. Runs as long as the host. (There may be
@@ -64,6 +64,19 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
     }
 }
 
+/// A move that has been admitted.
+struct ActiveMove<'m> {
+    started_at: Instant,
+    /// Counts the move against the host's limit. `None` once it has taken too long, so that other groups can move.
+    permit: Option<SemaphorePermit<'m>>,
+}
+
+impl ActiveMove<'_> {
+    fn is_overdue(&self) -> bool {
+        self.started_at.elapsed() > MOVE_TIME_MAX
+    }
+}
+
 /// Changes a group's members while this host leads it. Runs as long as the group.
 pub async fn follow_directory(
     host: Arc<HostState>,
@@ -73,35 +86,42 @@ pub async fn follow_directory(
     moves: Arc<Moves>,
 ) {
     let mut leadership = group.watch_leadership();
-    // When the current move got its permit, and the permit while it counts.
-    let mut moving = None;
-    // Where the log ended at the last checks.
-    let mut ends = VecDeque::new();
+    let mut moving: Option<ActiveMove<'_>> = None;
+    // Where the log ended at the last checks, the newest first.
+    let mut log_ends = VecDeque::new();
     loop {
         match &mut moving {
             _ if !gets_a_voter(&host, &group) => moving = None,
+            // A paused move returns its permit, and waits for a new one in the next round.
             Some(_) if is_paused(&host, &group) => {
                 moving = None;
                 continue;
             }
             None => {
                 let permit = Box::pin(begin_move(&host, &group, &moves)).await;
-                moving = Some((Instant::now(), permit));
+                moving = Some(ActiveMove { started_at: Instant::now(), permit });
             }
+            // More moves would only share the same rate, so this one keeps its permit however long it takes.
             Some(_) if shares_the_rate(&host, &group, &moves) => {}
-            Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
+            Some(active) => {
+                if active.permit.is_some() && active.is_overdue() {
+                    active.permit = None;
+                }
+            }
         }
-        choose_pace(&host, &group, moving.as_ref().is_none_or(|(begun, _)| begun.elapsed() <= MOVE_TIME_MAX));
-        ends.push_front(group.positions.last.get());
-        ends.truncate(INTERVALS_BEHIND_MAX);
-        let needed = ends.back().copied().unwrap_or_default();
-        let step = || next_step(&host, &group, needed, &|_| Some(0));
+        choose_pace(&host, &group, !moving.as_ref().is_some_and(ActiveMove::is_overdue));
+        log_ends.push_front(group.positions.last.get());
+        log_ends.truncate(INTERVALS_BEHIND_MAX);
+        // A learner has caught up when it has what the leader had at the oldest of those checks.
+        let catch_up_index = log_ends.back().copied().unwrap_or_default();
+        // At first every voter is assumed to be able to lead. The voters are asked only if the step is a transfer.
+        let step = || next_step(&host, &group, catch_up_index, &|_| Some(0));
         let is_due = group.leads() && step().is_some();
         // Check that the directory is current: an outdated copy could add a host that has left.
         let mut next = if is_due && Box::pin(is_current(&groups)).await { step() } else { None };
         if matches!(next, Some(Step::Transfer(_))) {
             let applied = Box::pin(successors(&host, &group, &node)).await;
-            next = next_step(&host, &group, needed, &|id| applied.get(&id).copied());
+            next = next_step(&host, &group, catch_up_index, &|id| applied.get(&id).copied());
         }
         let busy =
             is_due || moving.is_some() || (group.leads() && wanted(&host, &group).is_some_and(|w| !has(&group, &w)));
@@ -113,7 +133,7 @@ pub async fn follow_directory(
         // Without anything to do, sleep until the group's record, members or leader change.
         let pause = if busy { INTERVAL } else { Duration::MAX };
         if !busy {
-            ends = VecDeque::new();
+            log_ends = VecDeque::new();
         }
         let woken = async {
             tokio::select! { () = group.change.may_be_due.notified() => {}, _ = leadership.changed() => {} }
@@ -122,13 +142,15 @@ pub async fn follow_directory(
     }
 }
 
-/// Whether a move may only be slow because the host's moves use their rate. A host without disk space is sent the same bytes again.
+/// Whether a move may be slow only because the host's moves use up their rate. That does not hold if a learner's disk
+/// is full: it is sent the same bytes again and again, without progress.
 fn shares_the_rate(host: &HostState, group: &GroupState, moves: &Moves) -> bool {
     let is_full = |id: &NodeId| host.peer(*id).is_some_and(|peer| peer.is_full());
     group.change.paced().is_some() && moves.are_sending(Instant::now()) && !group.members().learners.iter().any(is_full)
 }
 
-/// Publishes how a new voter gets its data. If no snapshot could be taken while the move `is_young`, it gets the log after all.
+/// Publishes how a new voter gets its data. A large machine moves by snapshot. `is_young` says that the move has not
+/// exceeded [`MOVE_TIME_MAX`]; if there still is no snapshot after that, the new voter gets the log instead.
 fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
     let paced = is_unhurried(host, group).then(|| Paced {
         by_snapshot: (is_young || group.snapshots.index() > 0) && is_large(host, group),
@@ -175,8 +197,8 @@ async fn permit<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> O
     if gets_a_voter(host, group) { moves.begin_urgent().await } else { None }
 }
 
-/// Whether this host leads a machine that is to get another voter, although it has as many as it should, and none that is
-/// to leave is down, lost or far behind.
+/// Whether this host leads a machine with a move that is not urgent: its voters are to change, but it has as many as it
+/// should, and no voter that is to leave is down, lost or far behind.
 fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
     let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record))
@@ -190,8 +212,8 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
     voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
 }
 
-/// Whether a move must wait, because a voter is down and the group could lose no other. Every write then needs the remaining
-/// voters, which a copy would slow down. A move that replaces the voter never waits.
+/// Whether a move must wait, because a voter is down and the group could lose no other. Every write then needs the
+/// remaining voters, which a copy would slow down. A move that replaces the voter never waits.
 fn is_paused(host: &HostState, group: &GroupState) -> bool {
     let voters = group.members().voters;
     let up = voters.iter().filter(|id| !host.is_missed(**id)).count();
@@ -203,7 +225,8 @@ fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
     host.directory.current().machines.get(&group.id).map(|machine| Members::from(&**machine))
 }
 
-/// Whether this host leads a machine that is moving to a host that is not down. The directory and `main` never wait for others.
+/// Whether this host leads a machine that is moving to a host that is not down. The directory and `main` never wait for
+/// others.
 fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
     let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_missed(*id);
@@ -213,10 +236,12 @@ fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
 
 /// Whether the group's members already are those wanted.
 fn has(group: &GroupState, wanted: &Members) -> bool {
-    let now = group.members();
-    let is =
+    let current = group.members();
+    let are_equal =
         |ids: &[NodeId], wanted: &std::collections::BTreeSet<NodeId>| ids.iter().copied().eq(wanted.iter().copied());
-    now.voters_outgoing.is_empty() && is(&now.voters, &wanted.voters) && is(&now.learners, &wanted.learners)
+    current.voters_outgoing.is_empty()
+        && are_equal(&current.voters, &wanted.voters)
+        && are_equal(&current.learners, &wanted.learners)
 }
 
 /// Whether this host's copy of the directory contains everything committed up to now.
@@ -227,7 +252,7 @@ async fn is_current(groups: &Groups) -> bool {
     matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
 }
 
-/// How far the machines of those other voters have applied that can lead.
+/// Asks the other voters for their condition, and returns the applied index of each one that could lead.
 async fn successors(host: &Arc<HostState>, group: &Arc<GroupState>, node: &NodeHandle) -> BTreeMap<NodeId, Index> {
     let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
     let others = group.members().voters.into_iter().filter(|id| *id != host.id() && !host.is_missed(*id));
@@ -235,24 +260,35 @@ async fn successors(host: &Arc<HostState>, group: &Arc<GroupState>, node: &NodeH
     answers.filter(|(_, other)| transfers.can_lead(other)).map(|(id, other)| (id, other.applied_index)).collect()
 }
 
-/// The next step. A learner counts as one without any entry until it has that at `needed`.
+/// The next step toward the members that the directory wants; `None` if there is none to take now. A learner counts as
+/// having no entries until it has reached `catch_up_index`, so that it gets no vote before. `applied` returns the
+/// applied index of a voter that could take over leadership.
 fn next_step(
     host: &HostState,
     group: &GroupState,
-    needed: Index,
+    catch_up_index: Index,
     applied: &dyn Fn(NodeId) -> Option<Index>,
 ) -> Option<Step> {
     let learners = group.members().learners;
-    let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
-    let match_index = |id| host.peer(id).filter(|_| !host.is_missed(id)).map(|_| counted(id).unwrap_or(0));
+    // `None` for a host that is unknown or down.
+    let match_index = |id| {
+        if host.peer(id).is_none() || host.is_missed(id) {
+            return None;
+        }
+        let index = group.match_index(id);
+        let is_catching_up = index < catch_up_index && learners.contains(&id);
+        Some(if is_catching_up { 0 } else { index })
+    };
     let members = &group.members();
     let last_index = group.positions.last.get();
     let step = Leader { id: host.id(), members, last_index, match_index: &match_index, applied }
         .next_step(&wanted(host, group)?)?;
-    // Such a move would begin without a permit, together with all others, when that host is back.
+    // A move that is not urgent does not add a host that is down. The move would begin without a permit when that host
+    // is back, together with those of all other groups.
     let is_absent = |id: NodeId| !members.voters.contains(&id) && !learners.contains(&id) && match_index(id).is_none();
     let adds_absent = matches!(&step, Step::Change(change) if change.changes.iter().any(|one| is_absent(one.node)));
-    (!adds_absent || !is_unhurried(host, group) || gets_a_voter(host, group)).then_some(step)
+    let must_wait = adds_absent && is_unhurried(host, group) && !gets_a_voter(host, group);
+    if must_wait { None } else { Some(step) }
 }
 
 /// Takes one step. Returns `false` if the group has stopped.
@@ -274,7 +310,8 @@ async fn take(group: &GroupState, node: &NodeHandle, step: Step) -> bool {
     match tokio::time::timeout(STEP_TIME_MAX, answer).await {
         Ok(Err(_)) => false,
         Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. }))) => {
-            // The others apply the change later. Until then a new voter would ignore a transfer, during which all writes wait.
+            // The others apply the change later. Until then a new voter would ignore a transfer, during which all
+            // writes wait.
             tokio::time::sleep(INTERVAL).await;
             true
         }

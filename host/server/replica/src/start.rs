@@ -70,11 +70,11 @@ pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
 ///
 /// Fails if the folder has such data.
 pub fn refuse_unidentified_data(data_dir: &Path) -> anyhow::Result<()> {
-    if let Some(found) =
+    if let Some(data_folder) =
         [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER].iter().find(|name| data_dir.join(name).exists())
     {
         bail!(
-            "{} has data (`{found}`), but not the file `identity`, which says which host owns it: restore that file. To start as a \
+            "{} has data (`{data_folder}`), but not the file `identity`, which says which host owns it: restore that file. To start as a \
              new host, set another data folder. Nothing was changed",
             data_dir.display()
         );

@@ -1,9 +1,10 @@
 //! The clock of all groups: one task that starts a turn of each awake node when a tick may be due. The turn itself
 //! finds out how many ticks have passed. A quiescent node costs nothing here.
 //!
-//! Owns how long a tick is while hundreds of nodes are awake. At the usual length, their heartbeats would delay messages beyond the
-//! election timeout, the elections would keep them awake, and that would never end. So ticks are *stretched* in proportion to
-//! the number of these nodes, which bounds the heartbeats and elections of a second. Longer ticks are safe for leases.
+//! Owns how long a tick is while hundreds of nodes are awake. At the usual length, their heartbeats would delay
+//! messages beyond the election timeout, the elections would keep them awake, and that would never end. So ticks are
+//! *stretched* in proportion to the number of these nodes, which bounds the heartbeats and elections of a second.
+//! Longer ticks are safe for leases.
 
 use std::{
     collections::BTreeMap,
@@ -40,8 +41,8 @@ const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Number of heartbeats without any request after which a group becomes quiescent.
 const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
-/// Number of ticks after which it does so while more than [`FEW_NODES`] are awake. For a group with a write now and then,
-/// the ticks and heartbeats that follow would cost more than the write.
+/// Number of ticks after which it does so while more than [`FEW_NODES`] are awake. For a group with a write now and
+/// then, the ticks and heartbeats that follow would cost more than the write.
 const QUIESCE_AFTER_TICKS_IF_MANY: u32 = 2;
 
 /// Number of idle ticks after which a group becomes quiescent on a host with few awake nodes.
@@ -70,7 +71,8 @@ impl Clock {
     /// Starts the task. Must be called within the runtime.
     pub fn start(host: Arc<HostState>, faults: &Faults) -> Self {
         let (woken, newly_awake) = mpsc::unbounded_channel();
-        let (has_many, is_busy) = <(Arc<AtomicBool>, Arc<AtomicBool>)>::default();
+        let has_many = Arc::<AtomicBool>::default();
+        let is_busy = Arc::<AtomicBool>::default();
         spawn_task("tick", faults.clone(), run(host, newly_awake, has_many.clone(), is_busy.clone()));
         Self { woken, has_many, is_busy }
     }
@@ -99,6 +101,7 @@ struct Stretch {
 }
 
 impl Stretch {
+    /// Returns the factor for this number of awake nodes. It falls by at most one per [`STRETCH_HOLD`].
     fn update(&mut self, awake: usize, now: Instant) -> u32 {
         let step = Simulated::at_start().nodes_per_stretch.map_or(NODES_PER_STRETCH, NonZero::get);
         let needed = u32::try_from(awake / step).unwrap_or(u32::MAX).clamp(1, STRETCH_MAX);
@@ -109,47 +112,53 @@ impl Stretch {
     }
 }
 
-/// The time that the I/O threads have worked, including their waits for a core.
+/// The total time that the I/O threads have worked, including their waits for a core, and the number of those threads.
 fn worked() -> (Duration, u32) {
     let metrics = tokio::runtime::Handle::current().metrics();
     let threads = metrics.num_workers();
     ((0..threads).map(|thread| metrics.worker_total_busy_duration(thread)).sum(), u32::try_from(threads).unwrap_or(1))
 }
 
+/// The clock's task. While any node is awake, it rings the nodes' bells once per tick, measures how busy the host is,
+/// and checks for blocked leaders. Otherwise it sleeps until a node wakes.
 async fn run(
     host: Arc<HostState>,
     mut newly_awake: mpsc::UnboundedReceiver<Awake>,
     has_many: Arc<AtomicBool>,
     is_busy: Arc<AtomicBool>,
 ) {
-    let mut window = (Instant::now(), worked().0);
+    let mut window_start = Instant::now();
+    let mut busy_time_at_start = worked().0;
     let tick = host.settings.raft.tick;
-    let mut own = Stretch { factor: 1, since: Instant::now() };
+    let mut own_stretch = Stretch { factor: 1, since: Instant::now() };
     let mut round = 0_u64;
     let mut blocked = Blocked::default();
-    let mut checked = Instant::now();
+    let mut blocked_checked_at = Instant::now();
     while let Some(first) = newly_awake.recv().await {
         let mut awake = BTreeMap::from([(first.group.id, first)]);
-        while !awake.is_empty() || own.factor > 1 || blocked.is_busy() {
+        while !awake.is_empty() || own_stretch.factor > 1 || blocked.is_busy() {
             tokio::time::sleep(if awake.len() > FEW_NODES { tick * 2 } else { tick }).await;
             awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
             awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
             has_many.store(awake.len() > FEW_NODES, Relaxed);
-            host.peers.want_stretch(own.update(awake.len(), Instant::now()));
+            host.peers.want_stretch(own_stretch.update(awake.len(), Instant::now()));
             let stretch = u64::from(host.peers.stretch());
-            if window.0.elapsed() >= BUSY_WINDOW {
-                let (worked, threads) = worked();
+            if window_start.elapsed() >= BUSY_WINDOW {
+                let (busy_time, threads) = worked();
                 is_busy.store(
-                    stretch > 1 || (worked - window.1) * 100 > window.0.elapsed() * threads * BUSY_PERCENT,
+                    stretch > 1
+                        || (busy_time - busy_time_at_start) * 100 > window_start.elapsed() * threads * BUSY_PERCENT,
                     Relaxed,
                 );
-                window = (Instant::now(), worked);
+                window_start = Instant::now();
+                busy_time_at_start = busy_time;
             }
-            if checked.elapsed() >= blocked::INTERVAL * host.peers.stretch() {
-                checked = Instant::now();
+            if blocked_checked_at.elapsed() >= blocked::INTERVAL * host.peers.stretch() {
+                blocked_checked_at = Instant::now();
                 blocked.check(&host, awake.values().map(|node| &node.group));
             }
             round += 1;
+            // With a stretch of `n`, each node is rung in every `n`th round, and the nodes are spread over the rounds.
             let is_due =
                 |node: &&Awake| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);
             awake.values().filter(is_due).for_each(|node| node.bell.ring());

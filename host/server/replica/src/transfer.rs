@@ -1,7 +1,6 @@
-//! Transfers leadership: on an operator's request, before a planned stop, and while the leader's machine has halted or its
-//! host should not lead.
-//! Owns how a request is forwarded to the leader, and the wait until another host leads. The leader's node chooses that
-//! host ([`successor`](crate::group::successor)).
+//! Transfers leadership: on an operator's request, before a planned stop, and while the leader's machine has halted or
+//! its host should not lead. Owns how a request is forwarded to the leader, and the wait until another host leads. The
+//! leader's node chooses that host ([`successor`](crate::group::successor)).
 
 use std::{
     sync::Arc,
@@ -65,20 +64,20 @@ impl Transfers {
     pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
         let mut leadership = self.group.watch_leadership();
         loop {
-            let now = *leadership.borrow_and_update();
+            let current = *leadership.borrow_and_update();
             if deadline <= Instant::now() {
-                return Err(self.no_leader(now));
+                return Err(self.no_leader(current));
             }
-            let answer = match now {
+            let answer = match current {
                 Leadership { role: Role::Leader, .. } => self.transfer_here(to, deadline).await,
                 Leadership { leader: 0, .. } => None,
-                _ => self.ask_leader(now, to, deadline).await,
+                _ => self.ask_leader(current, to, deadline).await,
             };
             if let Some(answer) = answer {
                 return answer;
             }
             let pause = Instant::now() + PAUSE;
-            let wait = if now.leader == 0 { deadline } else { pause.min(deadline) };
+            let wait = if current.leader == 0 { deadline } else { pause.min(deadline) };
             let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
         }
     }
@@ -118,14 +117,14 @@ impl Transfers {
     /// Forwards the request to the leader. Returns `None` if that host does not lead or cannot be reached.
     async fn ask_leader(
         &self,
-        asked: Leadership,
+        before: Leadership,
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Option<Result<Transferred, Refusal>> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let request = TransferRequest { group: self.group.id, to: to.unwrap_or(0), timeout_ms };
-        match Call::to(&self.host, asked.leader).within(timeout).transfer(request).await {
+        match Call::to(&self.host, before.leader).within(timeout).transfer(request).await {
             Ok(TransferReply { not_leader, leader_id, term, previous_leader_id }) => {
                 let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
                 (!not_leader).then_some(Ok(done))
@@ -134,18 +133,19 @@ impl Transfers {
             Err(Failure::Status(status)) => {
                 match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
                     Some(refusal) => Some(Err(refusal)),
-                    None => self.seen(asked, to).map(Ok),
+                    None => self.seen(before, to).map(Ok),
                 }
             }
-            Err(Failure::Unknown | Failure::TimedOut) => self.seen(asked, to).map(Ok),
+            Err(Failure::Unknown | Failure::TimedOut) => self.seen(before, to).map(Ok),
         }
     }
 
     /// Returns the transfer if it happened although the leader's answer was lost. Without `to`, any new leader counts.
-    fn seen(&self, asked: Leadership, to: Option<NodeId>) -> Option<Transferred> {
-        let now = self.group.leadership();
-        let done = now.leader != 0 && now.leader != asked.leader && to.is_none_or(|to| to == now.leader);
-        done.then_some(Transferred { leader: now.leader, term: now.term, previous: asked.leader })
+    fn seen(&self, before: Leadership, to: Option<NodeId>) -> Option<Transferred> {
+        let current = self.group.leadership();
+        let has_moved =
+            current.leader != 0 && current.leader != before.leader && to.is_none_or(|to| to == current.leader);
+        has_moved.then_some(Transferred { leader: current.leader, term: current.term, previous: before.leader })
     }
 
     /// Transfers leadership before a planned stop, within two election timeouts. Clients are served meanwhile. Returns
@@ -180,8 +180,9 @@ impl Transfers {
         true
     }
 
-    /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it should
-    /// not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as the group.
+    /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it
+    /// should not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as
+    /// the group.
     pub async fn pass_on_while_unfit(self) {
         let mut leadership = self.group.watch_leadership();
         let mut unfit = self.host.leading.unfit();
@@ -198,24 +199,29 @@ impl Transfers {
             let is_unfit = is_halted || *unfit.borrow();
             if is_unfit {
                 Box::pin(self.pass_on(is_halted)).await;
-                // Two hosts that both consider the other one fit must not pass it on all the time.
+                // Without a pause, two unfit hosts that each consider the other one fit would pass leadership back and
+                // forth.
                 tokio::time::sleep(UNFIT_PAUSE).await;
             }
         }
     }
 
-    /// Tries the voters with running machines, first those that should lead, and of these the one that has applied most.
-    /// Only a halted machine is worse than a host that should not lead. If the machine here has halted, then tries those that
-    /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that.
+    /// Transfers leadership away from this host. `is_halted` says that its machine has halted; otherwise the host only
+    /// should not lead. The candidates are tried in this order:
+    ///
+    /// 1. voters that should lead and whose machines run, the one that has applied most first;
+    /// 2. if `is_halted`: other voters whose machines run, since even an unfit leader is better than a halted one;
+    /// 3. if `is_halted`: voters whose machines only wait for the entry that sets their engine, which they can propose
+    ///    as the leader. These are left out if this host's machine waits for just that too.
     async fn pass_on(&self, is_halted: bool) {
         let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
         let peers = self.host.peers.all();
         let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
         let voters = self.group.members().voters;
-        let asked =
+        let requests =
             peers.keys().filter(|id| voters.contains(id) && (is_halted || is_fit(id))).map(|id| self.condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
-            futures::future::join_all(asked).await.into_iter().flatten().collect();
+            futures::future::join_all(requests).await.into_iter().flatten().collect();
         others.retain(|(_, other)| self.can_lead(other) || (is_halted && other.awaits_engine && !may_set_engine));
         others.sort_unstable_by_key(|(id, other)| {
             (other.halted, !is_fit(id), std::cmp::Reverse(other.applied_index), *id)
@@ -257,8 +263,9 @@ impl Transfers {
         }
     }
 
-    /// Whether a transfer to this voter would end within an election timeout. It needs a sync there, and then one here. If that
-    /// takes longer, this leader resumes its writes, and the transfer turns into a long election without any leader.
+    /// Whether a transfer to this voter would end within an election timeout. It needs a sync there, and then one here.
+    /// If that takes longer, this leader resumes its writes, and the transfer turns into a long election without any
+    /// leader.
     pub fn is_quick_to_take_over(&self, id: NodeId) -> bool {
         let peer_disk_ms = self.host.peer(id).and_then(|peer| peer.condition().disk_ms).unwrap_or(0);
         let sync_time = self.host.delays.disk_time() + Duration::from_millis(peer_disk_ms.into());
@@ -280,8 +287,9 @@ impl Transfers {
         is_known.then_some(false)
     }
 
-    /// Whether another voter would take leadership. It does not campaign before it has applied all changes of members, and a new
-    /// one compiles its module first. All writes wait during each attempt to transfer leadership.
+    /// Whether another voter would accept leadership now. A voter does not campaign before it has applied all changes
+    /// of members, and a new one must first compile its module. This is checked beforehand, because all writes wait
+    /// during an attempt to transfer leadership.
     pub(crate) fn can_lead(&self, other: &ConditionReply) -> bool {
         !other.halted && other.applied_index >= self.group.positions.members.get()
     }

@@ -15,16 +15,17 @@ const READY_LAG_MAX: u64 = 10_000;
 /// How long a read waits for a replica that has applied nothing yet.
 const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Time for which a host stays ready during an election. Calls wait for the new leader meanwhile. All hosts lose their leader in the
-/// same moment, also in a planned transfer, so failing at once would leave a load balancer without any host.
+/// Time for which a host stays ready during an election. Calls wait for the new leader meanwhile. All hosts lose their
+/// leader in the same moment, also in a planned transfer, so failing at once would leave a load balancer without any
+/// host.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
 
 impl GroupState {
-    /// Whether other hosts answer this one's calls, because it waits for an upgrade of the rest. It leads only if none of them
-    /// does.
+    /// Whether other hosts answer the calls of this replica, because its machine waits for a change of the engine.
+    /// That needs another host as the leader. This host leads only if no other one can serve the machine.
     pub fn is_served_elsewhere(&self, host: &HostState) -> bool {
         let leader = self.leader();
         self.status.now().waits_for_engine() && leader != 0 && leader != host.id()
@@ -56,14 +57,15 @@ impl GroupState {
         self.awaits_first_state().map(refusal).map_or(Ok(()), Err)
     }
 
-    /// Whether the voters that count are a majority.
+    /// Whether the voters for which `counts` is true are a majority.
     pub fn has_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.members().voters;
         voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2
     }
 
-    /// Whether there is no quorum without the hosts that are suspect or down. The node may still name its last leader: it is
-    /// quiescent, has just been woken, or has stretched ticks. One that is awake and hears its leader is not cut off.
+    /// Whether there is no quorum without the hosts that are suspect or down. The node may still name its last leader
+    /// then, because it is quiescent, has just been woken, or has stretched ticks. A follower that is awake and hears
+    /// its leader is never cut off.
     pub fn is_cut_off(&self, host: &HostState) -> bool {
         let is_heard = |id| host.steady_verdict(id) < Verdict::Suspect;
         let leader = self.leader();
@@ -88,7 +90,8 @@ impl GroupState {
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
         let lacks_leader = leader == 0 && !self.expects_leader_soon(host);
         let no_leader = || lacks_leader.then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
-        // All replicas migrate at once, so no other host would be ready either, also for the other machines.
+        // A migration does not count as lag. All replicas migrate at once, so every host would be unready, also for the
+        // other machines.
         let lags = (lag > READY_LAG_MAX && !self.is_migrating())
             .then(|| format!("{lag} committed entries are not applied yet"));
         vec![

@@ -23,7 +23,8 @@ impl Compactions {
         !self.0.lock().is_empty()
     }
 
-    /// Takes the index up to which the log is to be compacted now. It spares the entries after `needed_after`, within the bound.
+    /// Takes the highest requested index up to which the log may be compacted now; `None` if all requests must wait.
+    /// A request waits while it would remove entries after `needed_after`, unless too many wait.
     pub fn take(&self, needed_after: Option<Index>) -> Option<Index> {
         let mut waiting = self.0.lock();
         let mut due = None;

@@ -1,5 +1,6 @@
-//! Machines whose data is to be rebuilt on this host, because it is damaged or because an operator has asked for it. Owns which
-//! ones, and what an operator should know about the damage. The host keeps running meanwhile (see `machines::rebuild`).
+//! Machines whose data is to be rebuilt on this host, because it is damaged or because an operator has asked for it.
+//! Owns which ones, and what an operator should know about the damage. The host keeps running meanwhile (see
+//! `machines::rebuild`).
 
 use std::{
     collections::BTreeMap,
@@ -11,8 +12,8 @@ use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::Index;
 use tokio::sync::{Notify, watch};
 
-/// Damage within this time after the last one counts as the same problem. The first time, the data is rebuilt from this host's
-/// snapshots, the second time from another host, and then not again: the disk or the memory is probably faulty.
+/// Damage within this time after the last one counts as the same problem. The first time, the data is rebuilt from this
+/// host's snapshots, the second time from another host, and then not again: the disk or the memory is probably faulty.
 const MEMORY: Duration = Duration::from_secs(600);
 
 /// The machines whose data is or was damaged on this host, or is to be rebuilt on request.
@@ -28,17 +29,19 @@ pub struct Damage {
 struct State {
     /// When the data of a machine was last damaged, and how often in a short time.
     found: BTreeMap<u64, (Instant, u32)>,
-    /// The machines that are to be rebuilt now, each with the index of the newest snapshot that may be used: with 0, the data
-    /// comes from another host.
+    /// The machines that are to be rebuilt now, each with the index of the newest snapshot that may be used: with 0,
+    /// the data comes from another host.
     waiting: BTreeMap<u64, Index>,
 }
 
 impl Damage {
-    /// Has damaged data rebuilt, unless that did not help before. Returns why the machine halts.
+    /// Records damage, and requests a rebuild unless two rebuilds have not helped. Returns the reason for the machine's
+    /// halt, for operators.
     pub fn report(&self, group: u64, fault: &MachineFault) -> String {
         let mut state = self.state.lock();
         let why = chain(fault);
-        let trusted = match state.count(group) {
+        // The first rebuild may use all snapshots of this host, and the second none.
+        let trusted_index = match state.count(group) {
             1 => Index::MAX,
             2 => 0,
             _ => {
@@ -49,7 +52,7 @@ impl Damage {
                 );
             }
         };
-        state.waiting.insert(group, trusted);
+        state.waiting.insert(group, trusted_index);
         self.changed.notify_one();
         format!(
             "the machine's data is damaged on this host, and is being rebuilt ({why}); see \
@@ -79,12 +82,13 @@ impl Damage {
         self.state.lock().waiting.contains_key(&group)
     }
 
-    /// Begins to rebuild a machine's data. Returns the index of the newest snapshot that may be used. `None` if that is not necessary any more.
+    /// Takes the request to rebuild a machine's data. Returns the index of the newest snapshot that may be used; `None`
+    /// if no rebuild is requested anymore.
     pub fn begin(&self, group: u64) -> Option<Index> {
         self.state.lock().waiting.remove(&group)
     }
 
-    /// Has a rebuilding that failed tried again.
+    /// Requests a rebuild again after it has failed. A newer request takes precedence.
     pub fn again(&self, group: u64, trusted: Index) {
         self.state.lock().waiting.entry(group).or_insert(trusted);
     }
@@ -130,7 +134,8 @@ impl Damage {
 }
 
 impl State {
-    /// Counts a damage. Returns how many there were in a short time.
+    /// Records that a machine's data is damaged. Returns how often that has happened in a row, with less than
+    /// [`MEMORY`] in between, including this time.
     fn count(&mut self, group: u64) -> u32 {
         let before = self.found.get(&group).filter(|(at, _)| at.elapsed() < MEMORY).map_or(0, |(_, times)| *times);
         self.found.insert(group, (Instant::now(), before + 1));

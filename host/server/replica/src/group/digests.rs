@@ -1,5 +1,5 @@
-//! What a replica knows of its own effect digests, and of those that other hosts have told it. Owns up to which entry all
-//! replicas agree. A digest covers all entries before it, so each member may match the leader at another index.
+//! What a replica knows of its own effect digests, and of those that other hosts have told it. Owns up to which entry
+//! all replicas agree. A digest covers all entries before it, so each member may match the leader at another index.
 
 use std::collections::VecDeque;
 
@@ -22,18 +22,20 @@ struct Other {
     heard: Option<Point>,
     /// The last digest that was compared, if it was equal.
     matched: Option<Point>,
-    /// Its index, if it was not.
+    /// The index of the last digest that was compared, if it was different.
     differs_at: Option<Index>,
-    /// The agreement of which it was last told.
+    /// The agreed index that was last sent to this member.
     told: Index,
 }
 
 #[derive(Default)]
 struct Known {
+    /// This replica's digests, the newest first.
     own: VecDeque<Point>,
-    /// The newest of them, until a leader says that all agree with it.
+    /// The newest own digest, until a leader says that all agree with it.
     unconfirmed: Option<Point>,
     others: Vec<Other>,
+    /// The index up to which all replicas are known to agree.
     agreed: Index,
 }
 
@@ -46,7 +48,8 @@ pub struct Digests {
 }
 
 impl Digests {
-    /// The newest index at which this replica is known to have had the effects of a majority, with or without a checkpoint.
+    /// The newest index at which this replica is known to have had the effects of a majority, with or without a
+    /// checkpoint.
     pub fn verified_index(&self, machine: &MachineReader) -> Index {
         self.agreed().max(machine.verified_index())
     }
@@ -66,58 +69,69 @@ impl Digests {
         self.known.lock().unconfirmed
     }
 
-    /// Records this replica's newest digest. An earlier agreement does not confirm it: a new leader may have been rebuilt.
+    /// Records this replica's newest digest. An earlier agreement does not confirm it: a new leader may have been
+    /// rebuilt.
     pub(crate) fn note_own(&self, point: Point) {
-        let mut known = self.known.lock();
-        known.own.retain(|(index, _)| *index < point.0);
-        known.own.truncate(OWN_MAX - 1);
-        known.own.push_front(point);
-        known.unconfirmed = Some(point);
+        let mut state = self.known.lock();
+        state.own.retain(|(index, _)| *index < point.0);
+        state.own.truncate(OWN_MAX - 1);
+        state.own.push_front(point);
+        state.unconfirmed = Some(point);
     }
 
     /// Records another host's newest digest.
     pub(crate) fn note_other(&self, id: NodeId, point: Point) {
-        let mut known = self.known.lock();
-        match known.others.iter().position(|other| other.id == id) {
-            Some(at) => known.others[at].heard = Some(point),
-            None => known.others.push(Other { id, heard: Some(point), ..Other::default() }),
+        let mut state = self.known.lock();
+        match state.others.iter().position(|other| other.id == id) {
+            Some(at) => state.others[at].heard = Some(point),
+            None => state.others.push(Other { id, heard: Some(point), ..Other::default() }),
         }
     }
 
-    /// Records an agreement that the leader has found, unless it is about a digest that this replica has not had, as before
-    /// a rebuild.
+    /// Records the leader's report that all replicas agree up to `agreed`. `point` is the digest of this replica that
+    /// the leader has compared. If this replica does not have that digest, as after a rebuild, the report is ignored.
     pub(crate) fn note_agreement(&self, point: Point, agreed: Index) {
-        let mut known = self.known.lock();
-        if known.own.contains(&point) {
-            known.agreed = known.agreed.max(agreed.min(point.0));
-            known.unconfirmed = known.unconfirmed.filter(|newest| newest.0 > agreed.min(point.0));
+        let mut state = self.known.lock();
+        if state.own.contains(&point) {
+            state.agreed = state.agreed.max(agreed.min(point.0));
+            state.unconfirmed = state.unconfirmed.filter(|newest| newest.0 > agreed.min(point.0));
         }
     }
 
-    /// Compares this replica's digests with those of the other `members`. Returns whom to tell of an agreement: the member, its
-    /// digest, and the index up to which all agree.
+    /// Compares this replica's digests with those of the other `members`. Returns whom to tell of an agreement: the
+    /// member, its digest, and the index up to which all agree.
     pub(crate) fn compare(&self, members: &[NodeId]) -> Vec<(NodeId, Point, Index)> {
-        let mut known = self.known.lock();
-        let Known { own, others, agreed, .. } = &mut *known;
+        let mut state = self.known.lock();
+        let Known { own, others, agreed, .. } = &mut *state;
         others.retain(|other| members.contains(&other.id));
         for other in others.iter_mut() {
+            // Digests can be compared only at the same index. One that this replica has no counterpart for stays
+            // waiting.
             let Some(heard) = other.heard.take_if(|heard| own.iter().any(|point| point.0 == heard.0)) else { continue };
             let differs = !own.contains(&heard);
             if differs && other.differs_at != Some(heard.0) {
                 self.difference.notify_one();
             }
-            (other.matched, other.differs_at) = if differs { (None, Some(heard.0)) } else { (Some(heard), None) };
+            if differs {
+                other.matched = None;
+                other.differs_at = Some(heard.0);
+            } else {
+                other.matched = Some(heard);
+                other.differs_at = None;
+            }
+            // A member that sends a digest may have restarted, so it gets the agreed index again.
             other.told = 0;
         }
         let matched = |id: &NodeId| others.iter().find(|other| other.id == *id).and_then(|other| other.matched);
+        // A digest covers all entries before it, so all agree up to the lowest index at which each has matched.
         let common = members.iter().map(|id| matched(id).map_or(0, |point| point.0)).min().unwrap_or(0);
         *agreed = common.max(*agreed);
-        let mut news = Vec::new();
+        let mut announcements = Vec::new();
         for other in others.iter_mut().filter(|other| other.told < common) {
             other.told = common;
-            news.extend(other.matched.map(|point| (other.id, point, common)));
+            announcements.extend(other.matched.map(|point| (other.id, point, common)));
         }
-        news
+        announcements
     }
 }
 

@@ -61,10 +61,10 @@ impl Doubts {
 
     /// Describes the proof that this replica has lost entries that it had acknowledged; `None` if there is none.
     ///
-    /// A heartbeat names no index beyond what its receiver has acknowledged to that leader in that term, and an entry is
-    /// acknowledged only when it is durable. A log gets shorter only in a later term, and a replica that takes the place of
-    /// one that was given up begins in a later term: then the core takes the heartbeat for an old one. So neither delays nor
-    /// crashes lead to this, and no other host needs to confirm it.
+    /// A heartbeat names no index beyond what its receiver has acknowledged to that leader in that term, and an entry
+    /// is acknowledged only when it is durable. A log gets shorter only in a later term, and a replica that takes the
+    /// place of one that was given up begins in a later term: then the core takes the heartbeat for an old one. So
+    /// neither delays nor crashes lead to this, and no other host needs to confirm it.
     pub fn loss(&self) -> Option<String> {
         self.loss.get().map(describe)
     }

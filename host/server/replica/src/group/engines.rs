@@ -20,8 +20,8 @@ pub fn engine_of_most(host: &HostState, voters: &[NodeId]) -> Option<Arc<str>> {
     of_most(&engines(host, voters)).cloned()
 }
 
-/// Why no other host should be stopped now, if the machine waits on this host: it is about to move to this host's engine.
-/// Until then only the hosts with the other engine can apply the newest writes.
+/// Why no other host should be stopped now, if the machine waits on this host: it is about to move to this host's
+/// engine. Until then only the hosts with the other engine can apply the newest writes.
 pub fn moves_here(host: &HostState, voters: &[NodeId]) -> Option<String> {
     is_due(&engines(host, voters), engine_name()).then(|| {
         "the machine is moving to this host's version of Telegraft: wait until that is done before you stop another host"

@@ -99,13 +99,13 @@ impl Files {
         }
     }
 
-    /// Asks the machine to pause, and waits until it does. One whose task has ended never does. `None` if somebody else has
-    /// asked since.
+    /// Asks the machine to pause, and waits until it does. If the machine's task has ended, this never returns. Returns
+    /// `None` if another caller has asked for a pause meanwhile, whose request replaces this one.
     pub async fn pause(&self) -> Option<Paused> {
-        let (tell, told) = oneshot::channel();
-        *self.pausing.lock() = Some(tell);
+        let (guard_sender, guard_receiver) = oneshot::channel();
+        *self.pausing.lock() = Some(guard_sender);
         self.asked.notify_one();
-        told.await.ok()
+        guard_receiver.await.ok()
     }
 
     /// Reports that the machine has paused, and waits until it may continue.
@@ -113,7 +113,7 @@ impl Files {
         let (_ends, ended) = oneshot::channel();
         let paused = Paused { _ends };
         match self.pausing.lock().take() {
-            Some(tell) => drop(tell.send(paused)),
+            Some(guard_sender) => drop(guard_sender.send(paused)),
             None => drop(paused),
         }
         let _ = ended.await;
@@ -124,7 +124,8 @@ impl Files {
         self.closing.load(Relaxed)
     }
 
-    /// Waits until the machine is asked for something.
+    /// Waits for the next request to the machine's task. All requests share one signal, so they are told apart by their
+    /// flags: a save comes first, then a pause, then a close. A signal without any flag asks to open the files.
     pub(crate) async fn asked(&self) -> Asked {
         self.asked.notified().await;
         if self.saving.swap(false, Relaxed) {

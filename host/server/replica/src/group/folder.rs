@@ -1,5 +1,6 @@
-//! The background work in the folder of one replica. When the replica stops, no more begins, and the rest ends before the folder
-//! is removed or goes to a successor. Otherwise it would take missing files for damage, or create them again.
+//! Tracks the background work in the folder of one replica. When the replica stops, no new work begins, and running
+//! work ends before the folder is removed or passes to a new replica. Otherwise that work would mistake missing files
+//! for damage, or create them again.
 
 use std::time::Duration;
 
@@ -26,8 +27,10 @@ impl Drop for Entered<'_> {
 }
 
 impl Folder {
-    /// Begins work, unless the folder is closed. It may wait for other hosts only in [`Self::unless_closed`].
+    /// Begins work, unless the folder is closed. The work must wait for other hosts only through
+    /// [`Self::unless_closed`], so that it cannot hold up the replica's stop.
     pub(crate) fn enter(&self) -> Result<Entered<'_>, MachineFault> {
+        // Count first, and check then, so that work cannot begin unseen while the folder is being closed.
         *self.users.lock() += 1;
         let entered = Entered(self);
         if self.is_closed() { Err(stopped()) } else { Ok(entered) }
@@ -43,7 +46,8 @@ impl Folder {
         work().map_err(|fault| self.explain(fault))
     }
 
-    /// Replaces a fault by the replica's stop, if that may have caused it.
+    /// Replaces a fault by one that says that the replica has stopped, if it has. Files may be missing then without any
+    /// damage.
     pub fn explain(&self, fault: MachineFault) -> MachineFault {
         if self.is_closed() { stopped() } else { fault }
     }
@@ -76,9 +80,9 @@ impl Folder {
         *self.users.lock() > 0
     }
 
-    /// Blocks until all work has ended, but at most for `patience`.
-    pub fn wait_until_unused(&self, patience: Duration) {
-        let _ = self.left.wait_while_for(&mut self.users.lock(), |users| *users > 0, patience);
+    /// Blocks until all work has ended, but at most for `timeout`.
+    pub fn wait_until_unused(&self, timeout: Duration) {
+        let _ = self.left.wait_while_for(&mut self.users.lock(), |users| *users > 0, timeout);
     }
 }
 

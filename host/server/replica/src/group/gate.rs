@@ -8,7 +8,8 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 /// The gate, which is open at first.
 #[derive(Debug, Default)]
 pub struct Gate {
-    /// Shared by the writes that are under way. The lock is fair: no write gets it while another task waits to have it alone.
+    /// Shared by the writes that are under way. The lock is fair: no write gets it while another task waits to have it
+    /// alone.
     inside: RwLock<()>,
     closing: Mutex<()>,
 }
@@ -22,11 +23,11 @@ impl Gate {
         self.inside.try_read().ok()
     }
 
-    /// Closes the gate, and waits until all writes have left. `None` if that takes longer than `patience`, or if someone
+    /// Closes the gate, and waits until all writes have left. `None` if that takes longer than `timeout`, or if someone
     /// else has closed it.
-    pub async fn close(&self, patience: Duration) -> Option<Closed<'_>> {
+    pub async fn close(&self, timeout: Duration) -> Option<Closed<'_>> {
         let closing = self.closing.try_lock().ok()?;
-        let empty = tokio::time::timeout(patience, self.inside.write()).await.ok()?;
+        let empty = tokio::time::timeout(timeout, self.inside.write()).await.ok()?;
         Some((empty, closing))
     }
 }

@@ -47,8 +47,8 @@ impl Groups {
         self.0.nodes.read().get(&group).cloned()
     }
 
-    /// Asks that a group that does not run yet be started before the others. Its node then gets `message` if that asks
-    /// for a vote.
+    /// Asks for a group that does not run yet to be started before the others. If `message` is a request for a vote, it
+    /// is kept, and the group's node gets it when it starts.
     pub fn want(&self, group: u64, message: Option<Message>) {
         let mut wanted = self.0.wanted.lock();
         if wanted.len() >= WANTED_MAX && !wanted.contains_key(&group) {

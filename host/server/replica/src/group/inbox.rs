@@ -117,7 +117,7 @@ impl Bell {
 
 /// Work that the log or the machine has completed.
 pub enum Done {
-    /// The number of the oldest outstanding writes that are now durable.
+    /// This number of the log writes that the node has requested are now durable, counted from the oldest.
     Persisted(usize),
     /// The entries that were applied.
     Applied(Vec<AppliedEntry>),
@@ -165,7 +165,8 @@ pub enum MachineWork {
     Restore(Box<Snapshot>),
 }
 
-/// A node's queues. They are one allocation, because with many groups each further one is a cache miss for every message.
+/// A node's queues. They are one allocation, because with many groups each further one is a cache miss for every
+/// message.
 pub struct Queues {
     group: Arc<GroupState>,
     /// Rung when a queue has a new item.
@@ -265,8 +266,8 @@ impl NodeHandle {
         Ok(receiver)
     }
 
-    /// The term and the members that belong to a snapshot of this host's machine at `index`. `None` if they are no longer
-    /// known, or if the host is stopping.
+    /// The term and the members that belong to a snapshot of this host's machine at `index`. `None` if they are no
+    /// longer known, or if the host is stopping.
     pub async fn snapshot_meta(&self, index: Index) -> Option<SnapshotMeta> {
         let (sender, receiver) = oneshot::channel();
         let responder = Waiter::Snapshot(sender);
@@ -274,8 +275,8 @@ impl NodeHandle {
         receiver.await.ok().flatten()
     }
 
-    /// Asks from when on a read of this host's machine is linearizable. All reads that wait at a turn share one
-    /// request.
+    /// Asks the node for a read index: the index from which on a read of this host's machine is linearizable. All reads
+    /// that wait at a turn share one request to the leader.
     pub fn read(&self, deadline: Instant) -> Result<oneshot::Receiver<Answer<ReadOutcome>>, Refused> {
         let (sender, receiver) = oneshot::channel();
         self.0.reads.try_send(QueuedRead { deadline, waiter: Waiter::Read(sender) })?;
@@ -283,7 +284,8 @@ impl NodeHandle {
         Ok(receiver)
     }
 
-    /// Asks the node to transfer leadership, and returns the host that it chose.
+    /// Asks the node to transfer leadership. The outer error says that the node did not get the request. The inner
+    /// result is the host that the node has chosen, or why there is none. The transfer has only begun then:
     /// [`GroupState::leadership()`] shows when that host leads.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<Result<NodeId, Unfit>, Refused> {
         let (answer, receiver) = oneshot::channel();

@@ -1,6 +1,6 @@
-//! The replicas that move to other hosts from the groups that this host leads. Owns how many move at a time, and how fast. A move is
-//! *urgent* if its machine lacks a replica, or replaces one that is down or far behind. The others share one rate (`machine.move_rate_max`),
-//! for entries and for snapshots.
+//! The replicas that move to other hosts from the groups that this host leads. Owns how many move at a time, and how
+//! fast. A move is *urgent* if its machine lacks a replica, or replaces one that is down or far behind. The others
+//! share one rate (`machine.move_rate_max`), for entries and for snapshots.
 
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,12 @@ pub struct Moves {
 impl Moves {
     /// Allows `rate` bytes a second for the moves that are not urgent.
     pub fn new(rate: u64) -> Self {
-        let [urgent, paced] = [MOVES_MAX; 2].map(Semaphore::new);
-        Self { urgent, paced, turn: tokio::sync::Mutex::default(), pace: Pace::new(rate) }
+        Self {
+            urgent: Semaphore::new(MOVES_MAX),
+            paced: Semaphore::new(MOVES_MAX),
+            turn: tokio::sync::Mutex::default(),
+            pace: Pace::new(rate),
+        }
     }
 
     /// Waits until an urgent move may begin. It counts until the result is dropped.
@@ -52,8 +56,8 @@ impl Moves {
         now.saturating_duration_since(*self.pace.used_until.lock()) < STALLED_AFTER
     }
 
-    /// The rate of the moves that are not urgent. There is none during urgent ones: their receivers take only a few snapshots at a
-    /// time, so they may be waiting for the others.
+    /// The rate limit of the moves that are not urgent; `None` while an urgent move runs. A receiver takes only a few
+    /// snapshots at a time, so an urgent move may be waiting for the others to finish.
     pub fn pace(&self) -> Option<&Pace> {
         (self.urgent.available_permits() == MOVES_MAX).then_some(&self.pace)
     }
@@ -93,10 +97,10 @@ impl MemberChange {
     }
 }
 
-/// A limit of bytes a second.
+/// A token bucket that limits the bytes per second.
 pub struct Pace {
     rate: f64,
-    /// The time until which the bytes are used up.
+    /// The time until which the rate is used up. It lies in the future after more was sent than was available.
     used_until: Mutex<Instant>,
 }
 
@@ -110,8 +114,8 @@ impl Pace {
         (now.saturating_duration_since(*self.used_until.lock()).min(SAVED_MAX).as_secs_f64() * self.rate) as u64
     }
 
-    /// Waits until some bytes are available, and counts so many as sent. It looks as often as a group that sends entries, so that
-    /// neither takes all.
+    /// Waits until any bytes are available, and then counts `bytes` as sent. It polls about as often as a group that
+    /// sends entries asks for bytes, so that neither snapshots nor entries take the whole rate.
     pub async fn take(&self, bytes: u64) {
         while self.available(Instant::now()) == 0 {
             tokio::time::sleep(SAVED_MAX / 2).await;
@@ -127,7 +131,8 @@ impl Pace {
     }
 }
 
-/// One group's use of a [`Pace`]. What its machine applies during a move is added, so that the move ends however busy it is.
+/// One group's budget for a move: the host's shared [`Pace`], plus as many bytes as the group's machine has applied
+/// since the move began. So the new replica catches up however fast the log grows.
 #[derive(Default)]
 pub struct Share {
     /// The part of the machine's applied bytes that has been used; `None` before the first use.
@@ -140,13 +145,13 @@ impl Share {
         pace.available(now) + applied_bytes.saturating_sub(*self.used.get_or_insert(applied_bytes))
     }
 
-    /// Counts bytes that the group has sent.
+    /// Counts bytes that the group has sent: first against its own credit, and the rest against the shared rate.
     pub fn spend(&mut self, pace: &Pace, applied_bytes: u64, bytes: u64, now: Instant) {
         let used = self.used.get_or_insert(applied_bytes);
-        let own = bytes.min(applied_bytes.saturating_sub(*used));
-        *used += own;
-        if bytes > own {
-            pace.spend(bytes - own, now);
+        let from_credit = bytes.min(applied_bytes.saturating_sub(*used));
+        *used += from_credit;
+        if bytes > from_credit {
+            pace.spend(bytes - from_credit, now);
         }
     }
 }

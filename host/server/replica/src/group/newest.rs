@@ -83,9 +83,12 @@ impl Snapshots {
         self.sent.lock().get(&to).map(|(_, at)| *at)
     }
 
-    /// What hosts that are fetching a snapshot need: the indexes of these snapshots, and the index up to which the log is not
-    /// needed, if `wanted` would be too high. Such a host needs the snapshot until it is restored, and then the entries after
-    /// it. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.
+    /// What must be kept for the hosts that are fetching a snapshot. Such a host needs the snapshot until it is
+    /// restored, and then the entries after it.
+    ///
+    /// Returns the indexes of those snapshots, and the index up to which the log may be compacted, which is at most
+    /// `wanted`. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.
+    /// A receiver is forgotten once it has reached `wanted`, or has fetched nothing for long.
     pub fn needed(&self, wanted: Index, match_index: impl Fn(NodeId) -> Option<Index>) -> (Vec<Index>, Index) {
         let mut sent = self.sent.lock();
         sent.retain(|to, (_, at)| at.elapsed() < USE_LASTS && match_index(*to).is_some_and(|has| has < wanted));
@@ -94,12 +97,13 @@ impl Snapshots {
         (sent.values().map(|(index, _)| *index).collect(), spared)
     }
 
-    /// Asks for the log to be compacted as far as possible, so that the machine no longer needs the modules that it has removed.
+    /// Asks for the log to be compacted as far as possible, so that the machine no longer needs the modules that it has
+    /// removed.
     pub fn forget(&self) {
         self.forgets.store(true, Relaxed);
     }
 
-    /// Whether that was asked for since the last call.
+    /// Whether a full compaction was requested since the last call.
     pub fn takes_forget(&self) -> bool {
         self.forgets.swap(false, Relaxed)
     }
@@ -109,7 +113,7 @@ impl Snapshots {
         self.announced.store(true, Relaxed);
     }
 
-    /// Whether a leader has done so since the start.
+    /// Whether a leader has announced a snapshot to this replica since the start.
     pub fn was_announced(&self) -> bool {
         self.announced.load(Relaxed)
     }

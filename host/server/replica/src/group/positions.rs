@@ -51,7 +51,8 @@ pub struct Positions {
     pub last: Figure,
     /// Index of the newest committed entry.
     pub commit: Figure,
-    /// Index of the entry, or snapshot, that put the group's members into effect. A replica can lead once it has applied that.
+    /// Index of the entry, or snapshot, that put the group's members into effect. A replica can lead once it has
+    /// applied that.
     pub members: Figure,
     /// Index that the machine must apply before it counts as caught up; 0 while it keeps up.
     pub apply_due: Figure,
@@ -111,7 +112,8 @@ impl Positions {
         self.apply_due.set(index);
     }
 
-    /// Whether a machine that has applied this index is still catching up, after a restart or because it has fallen far behind.
+    /// Whether a machine that has applied this index is still catching up, after a restart or because it has fallen far
+    /// behind.
     pub fn lacks_due_entries(&self, applied: Index) -> bool {
         applied < self.apply_due.get().min(self.commit.get())
     }

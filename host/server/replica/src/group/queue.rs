@@ -1,5 +1,5 @@
-//! A bounded queue into a node's turns. Unlike tokio's channel, it needs no buffer while its group is idle, which matters with
-//! thousands of groups. Its receiver never waits: the senders ring the node's bell.
+//! A bounded queue into a node's turns. Unlike tokio's channel, it needs no buffer while its group is idle, which
+//! matters with thousands of groups. Its receiver never waits: the senders ring the node's bell.
 
 use std::collections::VecDeque;
 

@@ -63,9 +63,9 @@ pub struct GroupState {
     pub(crate) leadership: watch::Sender<Leadership>,
     /// When this host last stopped knowing a leader.
     pub(crate) leader_lost_at: Mutex<Option<Instant>>,
-    /// Index of the newest applied entry that reads can see.
+    /// Index of the newest applied entry that the read threads can see, because SQLite has committed it.
     pub(crate) applied: watch::Sender<Index>,
-    /// The newer entries, which the machine has applied but not committed.
+    /// The newer entries, which the machine has applied in its open SQLite transaction. Raft has committed them too.
     pub ahead: Ahead,
     /// Whether the machine runs, and why not.
     pub status: StatusWatch,
@@ -118,7 +118,8 @@ impl GroupState {
         Self::resumed(id, applied, Resumption::default(), Arc::default())
     }
 
-    /// Creates the state of a group whose machine has applied `applied`, and may have orders to resume. Its damage is reported to `damage`.
+    /// Creates the state of a group whose machine has applied `applied`, and may have orders to resume. Its damage is
+    /// reported to `damage`.
     pub fn resumed(id: u64, applied: Index, resumption: Resumption, damage: Arc<Damage>) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -187,7 +188,8 @@ impl GroupState {
     /// Publishes the group's members.
     pub fn set_members(&self, members: ConfState) {
         *self.members.lock() = members;
-        // A new leader may only now apply a change that the leader before it made, and that the directory no longer wants.
+        // A new leader may only now apply a change that the leader before it made, and that the directory no longer
+        // wants.
         self.change.may_be_due.notify_one();
     }
 
@@ -216,8 +218,8 @@ impl GroupState {
         self.applied.subscribe()
     }
 
-    /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries at once, each
-    /// replica at another time, so only this index says how far it is.
+    /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries
+    /// at once, each replica at another time, so only this index says how far it is.
     pub fn applied_ahead(&self) -> Index {
         self.ahead.index().max(self.applied_index())
     }
@@ -242,7 +244,7 @@ impl GroupState {
         self.write_queue.is_stalled()
     }
 
-    /// Records whether it is.
+    /// Records whether the machine is applying an entry that takes long.
     pub(crate) fn set_migrating(&self, migrates: bool) {
         self.write_queue.set_stalled(migrates);
         self.read_queue.set_stalled(migrates);
@@ -257,7 +259,7 @@ impl GroupState {
     pub fn moves_here(&self, host: &HostState) -> Option<String> {
         // A replica that waits may not have applied the newest changes of members.
         let voters = || self.wanted_voters(host).unwrap_or_else(|| self.members().voters);
-        self.status.now().waits_for_engine().then(|| engines::moves_here(host, &voters()))?
+        if self.status.now().waits_for_engine() { engines::moves_here(host, &voters()) } else { None }
     }
 
     /// The voters that the directory wants for this group. `None` if it does not know the group.
@@ -265,11 +267,12 @@ impl GroupState {
         host.directory.current().machines.get(&self.id).map(|machine| machine.voters.clone())
     }
 
-    /// Marks those of these entries that an operator had recorded as failed.
+    /// Marks those of these entries that an operator has told the hosts to skip, so that they are recorded as failed.
     pub fn mark_skipped(&self, entries: &mut [Entry]) {
         for skipped in &self.resumption.skipped {
-            let found = entries.binary_search_by_key(skipped, |entry| entry.index).ok();
-            found.and_then(|at| entries.get_mut(at)).into_iter().for_each(telegraft_machine::mark_skipped);
+            if let Ok(at) = entries.binary_search_by_key(skipped, |entry| entry.index) {
+                telegraft_machine::mark_skipped(&mut entries[at]);
+            }
         }
     }
 

@@ -1,5 +1,5 @@
-//! Whether a replica's machine runs, and why not. Owns the conditions that decide it, which may hold at once and end one by
-//! one, and publishes them together. Callers match on the [`ReplicaStatus`] that follows from them.
+//! Whether a replica's machine runs, and why not. Owns the conditions that decide it, which may hold at once and end
+//! one by one, and publishes them together. Callers match on the [`ReplicaStatus`] that follows from them.
 //!
 //! | condition | found by | ends |
 //! |---|---|---|
@@ -86,7 +86,8 @@ pub struct Conditions {
     has_unusable_data: bool,
     /// Whether the replica has stopped, so that its files may be gone.
     has_stopped: bool,
-    /// The newest reason for these two. It replaces the machine's own.
+    /// Why the host has halted the replica, if `has_forked` or `has_unusable_data` is set; the newer reason if both
+    /// are. It takes precedence over the machine's own reason.
     found: Option<Why>,
 }
 
@@ -144,11 +145,11 @@ impl StatusWatch {
     }
 
     fn record(&self, report: Report) {
-        self.conditions.send_if_modified(|now| {
-            if now.report == report {
+        self.conditions.send_if_modified(|conditions| {
+            if conditions.report == report {
                 return false;
             }
-            if now.found.is_none() && now.report.halted != report.halted {
+            if conditions.found.is_none() && conditions.report.halted != report.halted {
                 let group = self.group;
                 match report.halted.as_deref() {
                     Some(why) if report.waits_for.is_some() => tracing::info!(group, why, "the machine waits"),
@@ -160,10 +161,10 @@ impl StatusWatch {
                     None => tracing::info!(group, "the machine resumes"),
                 }
             }
-            if now.report.missing != report.missing {
-                now.missing_since = Some(Instant::now());
+            if conditions.report.missing != report.missing {
+                conditions.missing_since = Some(Instant::now());
             }
-            now.report = report;
+            conditions.report = report;
             true
         });
     }
@@ -175,25 +176,30 @@ impl StatusWatch {
             why,
             "this host's log has forked, has lost entries or cannot be read: the host no longer takes part in the group, and serves nothing of it"
         );
-        self.conditions.send_modify(|now| (now.has_forked, now.found) = (true, Some(why.into())));
+        self.conditions.send_modify(|conditions| {
+            conditions.has_forked = true;
+            conditions.found = Some(why.into());
+        });
     }
 
-    /// Halts the machine because its data is damaged or to be replaced. Several reads may find the same damage, so only the
-    /// first call runs `why`, which says what was found, and must not ask for this status.
+    /// Halts the machine because its data is damaged or to be replaced. Several reads may find the same damage, so only
+    /// the first call runs `why`, which returns the reason. It runs under the status's lock, so it must not read the
+    /// status.
     pub fn halt_for_data(&self, why: impl FnOnce() -> String) {
-        self.conditions.send_if_modified(|now| {
-            if now.has_unusable_data || now.has_stopped {
+        self.conditions.send_if_modified(|conditions| {
+            if conditions.has_unusable_data || conditions.has_stopped {
                 return false;
             }
             let group = self.group;
             let why = why();
             tracing::error!(group, why, "the machine has halted: its data on this host is not used any more");
-            (now.has_unusable_data, now.found) = (true, Some(why.into()));
+            conditions.has_unusable_data = true;
+            conditions.found = Some(why.into());
             true
         });
     }
 
-    /// Records that the replica has stopped. What a late read or snapshot then misses is no damage.
+    /// Records that the replica has stopped. From then on, a file that a late read or snapshot misses is not damage.
     pub(crate) fn note_stop(&self) {
         self.conditions.send_modify(|now| now.has_stopped = true);
     }
@@ -233,7 +239,8 @@ impl StatusWatch {
         self.conditions.borrow().has_unusable_data
     }
 
-    /// Whether this replica applies nothing more, whatever its machine says: the log has forked, or the data is unusable.
+    /// Whether this replica applies nothing more, whatever its machine says: the log has forked, or the data is
+    /// unusable.
     pub fn has_ended(&self) -> bool {
         self.conditions.borrow().found.is_some()
     }
@@ -245,8 +252,8 @@ impl StatusWatch {
 
     /// Which module the machine has been waiting for, and what to do; `None` if it does not wait, or not for long.
     pub fn lacks_module(&self) -> Option<String> {
-        let now = self.conditions.borrow();
-        let (digest, since) = now.report.missing.zip(now.missing_since)?;
+        let conditions = self.conditions.borrow();
+        let (digest, since) = conditions.report.missing.zip(conditions.missing_since)?;
         (since.elapsed() >= MODULE_PATIENCE).then(|| {
             format!(
                 "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \
@@ -285,10 +292,15 @@ impl StatusWatch {
         self.until(Conditions::halted).await
     }
 
-    /// Waits until the machine applies no more entries, and returns the reason. One that only waits for the entry with its
-    /// engine applies that entry.
+    /// Waits until the machine applies no more entries, and returns the reason. A machine that only waits for the entry
+    /// that sets its engine does not count, because it will apply that entry.
     pub async fn until_stuck(&self) -> Why {
-        self.until(|now| now.halted().filter(|_| now.report.waits_for != Some(WaitsFor::Entry))).await
+        self.until(
+            |conditions| {
+                if conditions.report.waits_for == Some(WaitsFor::Entry) { None } else { conditions.halted() }
+            },
+        )
+        .await
     }
 
     /// Waits until the log is found to have forked or to be damaged.
@@ -296,11 +308,11 @@ impl StatusWatch {
         self.until(|now| now.has_forked.then_some(())).await;
     }
 
-    /// Waits until no difference between replicas is unsettled. Returns a refusal after `patience`. The report that
+    /// Waits until no difference between replicas is unsettled. Returns a refusal at the `deadline`. The report that
     /// settles a difference is usually on its way.
-    pub async fn until_settled(&self, patience: Instant) -> Result<(), Refusal> {
+    pub async fn until_settled(&self, deadline: Instant) -> Result<(), Refusal> {
         let settled = self.until(|now| now.report.unsettled.is_none().then_some(()));
-        let _ = tokio::time::timeout_at(patience.into(), settled).await;
+        let _ = tokio::time::timeout_at(deadline.into(), settled).await;
         self.unsettled().map_or(Ok(()), |why| Err(Refusal::new(Cause::Unsettled, why)))
     }
 }

@@ -58,15 +58,16 @@ fn choose_among(
     voters: &[Voter],
     to: Option<NodeId>,
 ) -> Result<NodeId, Unfit> {
-    let fit = voters.iter().filter(|voter| voter.verdict < Verdict::Suspect);
+    let reachable = voters.iter().filter(|voter| voter.verdict < Verdict::Suspect);
     match to {
         Some(to) if !configuration.members().contains(&to) => Err(Unfit::Unknown(to)),
         Some(to) if !configuration.is_voter(to) => Err(Unfit::Learner(to)),
-        Some(to) if to == me || fit.clone().any(|voter| voter.id == to) => Ok(to),
+        Some(to) if to == me || reachable.clone().any(|voter| voter.id == to) => Ok(to),
         Some(to) => Err(Unfit::Silent(to)),
         None => {
-            // If several are equally complete, one that is up wins, and then the lowest id.
-            let best = fit.min_by_key(|voter| {
+            // The order of preference: this host's engine, a host that should lead, the most complete log, the best
+            // verdict, the lowest id.
+            let best = reachable.min_by_key(|voter| {
                 (!voter.same_engine, !voter.is_fit, Reverse(voter.match_index), voter.verdict, voter.id)
             });
             best.map(|voter| voter.id).ok_or(Unfit::Alone)

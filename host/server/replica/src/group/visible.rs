@@ -1,6 +1,7 @@
-//! Which applied entries reads can see. The machine applies ahead: it answers writes before it commits their transaction,
-//! and commits many writes at once. A read that would miss an applied entry is offered to the machine's task, which answers it
-//! if it is short. Any other such read has the machine commit first.
+//! Which applied entries reads can see. The machine answers writes before it commits their SQLite transaction, and
+//! commits many writes at once. "Commit" in this file means SQLite's, not Raft's. A read that would miss an applied
+//! entry is offered to the machine's task, which answers it if it is short. Any other such read has the machine commit
+//! first.
 
 use std::{
     sync::{
@@ -20,14 +21,15 @@ pub struct Ahead {
     applied: watch::Sender<Index>,
     /// Whether there was a read since the last batch. Then the next read is likely to need the next batch.
     was_read: AtomicBool,
-    /// Each read that waits for a commit holds a clone.
+    /// Counts the reads that wait for a commit: each holds a clone, so that a canceled read stops counting by itself.
     waiting: Arc<()>,
     wanted: Notify,
     offered: Notify,
 }
 
 impl Ahead {
-    /// Records the newest applied entry. Returns whether reads need to see it.
+    /// Records the newest applied entry after a batch. Returns whether the machine should commit now, because a read
+    /// waits for that, or one has come since the last batch.
     pub(crate) fn applied(&self, index: Index) -> bool {
         self.applied.send_replace(index);
         self.was_read.swap(false, SeqCst) || Arc::strong_count(&self.waiting) > 1

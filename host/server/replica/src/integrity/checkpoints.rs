@@ -30,8 +30,8 @@ use crate::{group::state::GroupState, routing::writes::Writes};
 
 /// Maximum number of the machine's proposals that wait. Further ones are dropped.
 pub const PROPOSALS_MAX: usize = 64;
-/// Maximum number of checkpoints that a host proposes in one interval because their time has come. A checkpoint with its
-/// answers costs as much as four writes that share no batch, so thousands of machines take turns.
+/// Maximum number of checkpoints that a host proposes in one interval because their time has come. A checkpoint with
+/// its answers costs as much as four writes that share no batch, so thousands of machines take turns.
 const PER_INTERVAL_MAX: u32 = 100;
 /// Bounds of the shortest time between two checks whether a checkpoint is due.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -40,7 +40,8 @@ const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Held by the machine whose checkpoint is next. The others wait in the order of their arrival. Cheap to clone.
+/// Spaces out the checkpoints of all machines of a host. The machine whose checkpoint is next holds the lock, and the
+/// others wait in the order of their arrival. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Turn(Arc<tokio::sync::Mutex<()>>);
 
@@ -50,7 +51,7 @@ pub async fn propose_checkpoints(
     group: Arc<GroupState>,
     machine: MachineReader,
     writes: Writes,
-    turn: Turn,
+    throttle: Turn,
 ) {
     let interval = host.settings.machine.digest_interval;
     if interval.is_zero() {
@@ -61,24 +62,26 @@ pub async fn propose_checkpoints(
     let mut schedule = Schedule::new(interval, backups.archives().then_some(backups.log_interval), Instant::now());
     let mut applied = group.watch_applied();
     let mut leadership = group.watch_leadership();
-    let mut next_look = Instant::now();
+    let mut next_check = Instant::now();
     loop {
-        if Instant::now() < next_look {
-            let _ = tokio::time::timeout_at(next_look.into(), group.digests.difference.notified()).await;
+        if Instant::now() < next_check {
+            let _ = tokio::time::timeout_at(next_check.into(), group.digests.difference.notified()).await;
         }
-        next_look = Instant::now() + pause;
+        next_check = Instant::now() + pause;
         applied.mark_unchanged();
         leadership.mark_unchanged();
         let facts = facts_of(&host, &group, &machine);
-        // Followers keep the schedule too, so that elections do not postpone a checkpoint. A single replica has nothing to compare
-        // with.
-        let left = schedule.due_in(facts, Instant::now()).filter(|_| group.leads() && group.members().voters.len() > 1);
-        if left != Some(Duration::ZERO) {
+        // Followers keep the schedule too, so that elections do not postpone a checkpoint. A single replica has nothing
+        // to compare with.
+        let due_in = schedule.due_in(facts, Instant::now());
+        let time_left =
+            if due_in.is_some() && group.leads() && group.members().voters.len() > 1 { due_in } else { None };
+        if time_left != Some(Duration::ZERO) {
             tokio::select! {
                 _ = applied.changed() => {}
                 _ = leadership.changed() => {}
-                () = group.digests.difference.notified() => next_look = Instant::now(),
-                Some(()) = OptionFuture::from(left.map(tokio::time::sleep)) => {}
+                () = group.digests.difference.notified() => next_check = Instant::now(),
+                Some(()) = OptionFuture::from(time_left.map(tokio::time::sleep)) => {}
             }
             continue;
         }
@@ -86,7 +89,7 @@ pub async fn propose_checkpoints(
             continue;
         }
         if !facts.is_urgent() {
-            Box::pin(wait_for_turn(&host, &group, &turn, facts.compared())).await;
+            Box::pin(wait_for_turn(&host, &group, &throttle, facts.compared())).await;
             // The digests may have arrived meanwhile.
             if schedule.due_in(facts_of(&host, &group, &machine), Instant::now()) != Some(Duration::ZERO) {
                 continue;
@@ -125,19 +128,19 @@ fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
     })
 }
 
-/// Waits until the machines before this one have proposed their checkpoints, or until it cannot wait: its replicas differ, or
-/// it has applied too many entries after `compared`.
+/// Waits until the machines before this one have proposed their checkpoints, or until it cannot wait: its replicas
+/// differ, or it has applied too many entries after `compared`.
 async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn, compared: Index) {
     let turn = async {
         let _turn = turn.0.lock().await;
         tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
     };
-    let last = compared.saturating_add(ENTRIES_BETWEEN_MAX);
+    let last_index = compared.saturating_add(ENTRIES_BETWEEN_MAX);
     let mut applied = group.watch_applied();
     tokio::select! {
         () = turn => {}
         () = group.digests.difference.notified() => {}
-        _ = applied.wait_for(|index| *index >= last) => {}
+        _ = applied.wait_for(|index| *index >= last_index) => {}
     }
 }
 

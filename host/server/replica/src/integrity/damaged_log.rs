@@ -1,9 +1,10 @@
-//! Damage to the entries in the log of one machine. A start reads only the last entry of each log, so such damage is found
-//! later: by the check that follows the start or a failed merge of RocksDB's tables, or when the node needs the entry.
+//! Damage to the entries in the log of one machine. A start reads only the last entry of each log, so such damage is
+//! found later: by the check that follows the start or a failed merge of RocksDB's tables, or when the node needs the
+//! entry.
 //!
-//! The replica is then quarantined like one whose log has forked: it has lost an entry that it had acknowledged, so it neither
-//! votes nor follows. The host's other machines continue. A file records that, so that the next start reads the whole log before
-//! the replica takes part. If it finds no damage, the error was a temporary one.
+//! The replica is then quarantined like one whose log has forked: it has lost an entry that it had acknowledged, so it
+//! neither votes nor follows. The host's other machines continue. A file records that, so that the next start reads the
+//! whole log before the replica takes part. If it finds no damage, the error was a temporary one.
 
 use std::{
     fs::{self, File},
@@ -60,18 +61,19 @@ pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageErr
 }
 
 fn halt(group: &GroupState, error: &StorageError) {
-    let found = chain(error);
+    let cause = chain(error);
     group.status.halt_forked(match group.id {
-        DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({found})"),
+        DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({cause})"),
         _ => format!(
-            "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
+            "this machine's log is damaged on this host, and is not used any more ({cause}). If the machine has no other \
              replica, save its data with `telegraft backup FILE --machine NAME` first \
              (docs/operating/repair/damaged-log.md). {KEEP_DATA}"
         ),
     });
 }
 
-/// If damage is on record for a replica that starts, reads its whole log, and quarantines it if the damage is still there.
+/// If damage is on record for a replica that starts, reads its whole log, and quarantines it if the damage is still
+/// there.
 pub fn check_if_recorded(host: &HostState, group: &GroupState, log: &dyn Storage) {
     let data_dir = &host.settings.data_dir;
     match confirm_record(data_dir, group.id, log) {

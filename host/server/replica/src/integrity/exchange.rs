@@ -1,9 +1,9 @@
-//! Compares replicas without the log, and without waking their groups. Owns which digests hosts tell each other: a follower tells
-//! the leader its digest after a commit of its machine, and the leader tells it how far all agree. Both wait for the next frame
-//! to that host, with those of other groups.
+//! Compares replicas without the log, and without waking their groups. Owns which digests hosts tell each other: a
+//! follower tells the leader its digest after a commit of its machine, and the leader tells it how far all agree. Both
+//! wait for the next frame to that host, with those of other groups.
 //!
-//! If a digest is lost after a write, or busy replicas commit at different indexes, a checkpoint compares them. A replica that was
-//! rebuilt or restarted causes none, so followers repeat their digests until all agree.
+//! If a digest is lost after a write, or busy replicas commit at different indexes, a checkpoint compares them. A
+//! replica that was rebuilt or restarted causes none, so followers repeat their digests until all agree.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +20,8 @@ use crate::group::{
     state::GroupState,
 };
 
-/// Minimum time between two digests of a replica. A machine that nobody reads commits less often, so none of its commits is
-/// left out.
+/// Minimum time between two digests of a replica. A machine that nobody reads commits less often, so none of its
+/// commits is left out.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The pauses before a digest is repeated. They grow, because no agreement comes while a member is down.
 const REPEAT_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
@@ -75,12 +75,15 @@ async fn repeat(digests: &Digests, mut pauses: Backoff, mut send: impl FnMut(Poi
 
 /// Takes the digests in a frame of another host.
 pub(crate) fn heard(host: &HostState, groups: &Groups, from: NodeId, digests: &[GroupDigest]) {
-    for told in digests {
-        let (Some(node), Ok(digest)) = (groups.get(told.group), <[u8; 32]>::try_from(&*told.digest)) else { continue };
+    for received in digests {
+        let (Some(node), Ok(digest)) = (groups.get(received.group), <[u8; 32]>::try_from(&*received.digest)) else {
+            continue;
+        };
         let group = node.group();
-        let point = (told.index, digest);
-        if told.agreed > 0 {
-            group.digests.note_agreement(point, told.agreed);
+        let point = (received.index, digest);
+        // Only a leader's answer has an agreed index. Without one, this is a follower's own digest.
+        if received.agreed > 0 {
+            group.digests.note_agreement(point, received.agreed);
         } else {
             // A new leader may hear from its followers before it has published that it leads.
             group.digests.note_other(from, point);
@@ -91,6 +94,7 @@ pub(crate) fn heard(host: &HostState, groups: &Groups, from: NodeId, digests: &[
     }
 }
 
+/// On the leader: compares the members' digests, and queues the agreed index for those that do not know it yet.
 fn compare(host: &HostState, group: &GroupState) {
     let ConfState { voters, voters_outgoing, learners, .. } = group.members();
     let others: Vec<NodeId> =
@@ -100,6 +104,7 @@ fn compare(host: &HostState, group: &GroupState) {
     }
 }
 
+/// Queues a digest for the next frame to a peer. `agreed` is 0 when a follower reports its own digest.
 fn tell(host: &HostState, to: NodeId, group: u64, (index, digest): Point, agreed: Index) {
     if let Some(peer) = host.peer(to) {
         peer.digests.add(GroupDigest { group, index, digest: Bytes::copy_from_slice(&digest), agreed });
@@ -125,7 +130,9 @@ mod tests {
                 if sent > 1 {
                     leader.note_other(2, told);
                 }
-                if let Some((_, matched, agreed)) = leader.compare(&[2]).pop().filter(|_| sent > 2) {
+                if let Some((_, matched, agreed)) = leader.compare(&[2]).pop()
+                    && sent > 2
+                {
                     follower.note_agreement(matched, agreed);
                 }
             };

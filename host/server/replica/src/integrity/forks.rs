@@ -85,7 +85,7 @@ pub struct Forks {
 }
 
 impl Forks {
-    /// Creates the comparison. The first part of this file explains it.
+    /// Creates the detector for `group`, whose log is `log`.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) -> Self {
         Self { host, group, log }
     }
@@ -109,20 +109,20 @@ impl Forks {
 
     /// Examines this host's log whenever there is a doubt. Ends when the log is found to have forked, or lost entries.
     pub async fn examine_in_doubt(self) {
-        let mut questions = self.group.doubts.questions();
+        let mut requests = self.group.doubts.questions();
         loop {
             if let Some(why) = self.group.doubts.loss() {
                 // The group's turn has halted the replica.
                 return Box::pin(self.record(why)).await;
             }
-            if questions.changed().await.is_err() {
+            if requests.changed().await.is_err() {
                 return;
             }
             if self.group.doubts.loss().is_some() {
                 continue;
             }
-            let asked = *questions.borrow_and_update();
-            if Box::pin(self.has_forked_at(asked.min(self.group.applied_index()))).await {
+            let index = *requests.borrow_and_update();
+            if Box::pin(self.has_forked_at(index.min(self.group.applied_index()))).await {
                 return;
             }
             tokio::time::sleep(PAUSE).await;
@@ -133,9 +133,9 @@ impl Forks {
     async fn has_forked_at(&self, index: Index) -> bool {
         let Some(term) = self.committed_term(index).await else { return false };
         let voters = self.group.members().voters;
-        let asked = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
-        let asked = asked.map(|id| self.is_contradicted_by(id, index, term));
-        let others = futures::future::join_all(asked).await.into_iter().filter(|differs| *differs).count();
+        let peers = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
+        let questions = peers.map(|id| self.is_contradicted_by(id, index, term));
+        let others = futures::future::join_all(questions).await.into_iter().filter(|differs| *differs).count();
         let voters = voters.len();
         if others <= voters / 2 {
             return false;

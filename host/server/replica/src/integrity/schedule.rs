@@ -1,14 +1,14 @@
 //! When a group needs a checkpoint. Reads no clock.
 //!
-//! Replicas whose exchanged digests agree need none, unless their log is archived: a replay has only the digests in the log.
-//! Checkpoints and the answers to them do not cause another one, unless no majority has settled a difference.
+//! Replicas whose exchanged digests agree need none, unless their log is archived: a replay has only the digests in the
+//! log. Checkpoints and the answers to them do not cause another one, unless no majority has settled a difference.
 
 use std::time::{Duration, Instant};
 
 use telegraft_raft::Index;
 
-/// Number of entries without a comparison after which a checkpoint is due regardless of time. Replaying that many to find a
-/// difference takes seconds.
+/// Number of entries without a comparison after which a checkpoint is due regardless of time. Replaying that many to
+/// find a difference takes seconds.
 pub(super) const ENTRIES_BETWEEN_MAX: u64 = 65_536;
 /// How long an entry waits for an agreement. Digests need a commit of each replica, and a heartbeat of its host.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -42,7 +42,8 @@ impl Facts {
         if may_lack_majority { self.checkpoint } else { self.checkpoint.max(self.agreed) }
     }
 
-    /// Whether replicas are known to differ, and no checkpoint has decided that. One whose reports were lost decides nothing.
+    /// Whether replicas are known to differ, and no checkpoint has decided that. One whose reports were lost decides
+    /// nothing.
     pub(super) fn is_urgent(&self) -> bool {
         self.is_unsettled || self.differs_at.is_some_and(|at| self.verified <= at.min(self.work))
     }
@@ -70,25 +71,35 @@ impl Schedule {
         self.since = now;
     }
 
-    /// The time after which a checkpoint is due if the facts stay the same; `None`: never.
+    /// The time from `now` after which a checkpoint is due if the facts stay the same; `None`: never. Also records what
+    /// has changed since the last call.
     pub(super) fn due_in(&mut self, facts: Facts, now: Instant) -> Option<Duration> {
         if facts.checkpoint != self.newest {
-            (self.newest, self.since) = (facts.checkpoint, now);
+            self.newest = facts.checkpoint;
+            self.since = now;
         }
-        self.waiting = self.waiting.into_iter().chain([(facts.work, now)]).find(|(index, _)| *index > facts.compared());
-        if facts.work.saturating_sub(facts.compared()) >= ENTRIES_BETWEEN_MAX {
+        let compared = facts.compared();
+        let still_waits = self.waiting.is_some_and(|(index, _)| index > compared);
+        if !still_waits {
+            self.waiting = (facts.work > compared).then_some((facts.work, now));
+        }
+        if facts.work.saturating_sub(compared) >= ENTRIES_BETWEEN_MAX {
             return Some(Duration::ZERO);
         }
-        // An entry may have to wait twice: for an earlier one, and for itself.
-        let patience = if facts.lacks_digests { Duration::ZERO } else { PATIENCE.min(self.interval / 2) };
-        let passed = now - self.since;
-        let reasons = [
-            facts.is_urgent().then_some(Duration::ZERO),
-            self.waiting.map(|(_, since)| patience.saturating_sub(now - since)),
-            // A rare write gets its checkpoint at once, so that one segment has both.
-            self.archived_after.filter(|_| facts.work > facts.checkpoint).map(|after| after.saturating_sub(passed)),
-        ];
-        reasons.into_iter().flatten().min().map(|left| left.max(self.interval.saturating_sub(passed)))
+        // Half of the interval, because an entry may have to wait twice: for an earlier entry, and then for itself.
+        let agreement_timeout = if facts.lacks_digests { Duration::ZERO } else { PATIENCE.min(self.interval / 2) };
+        let since_checkpoint = now - self.since;
+        let due_for_difference = facts.is_urgent().then_some(Duration::ZERO);
+        let due_for_missing_agreement = self.waiting.map(|(_, since)| agreement_timeout.saturating_sub(now - since));
+        // This counts from the last checkpoint. So a rare write gets its checkpoint at once, and one segment of the
+        // archive has both.
+        let due_for_archive = match self.archived_after {
+            Some(after) if facts.work > facts.checkpoint => Some(after.saturating_sub(since_checkpoint)),
+            _ => None,
+        };
+        let earliest = [due_for_difference, due_for_missing_agreement, due_for_archive].into_iter().flatten().min()?;
+        // Two checkpoints are at least one interval apart.
+        Some(earliest.max(self.interval.saturating_sub(since_checkpoint)))
     }
 }
 
@@ -96,7 +107,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Takes the facts at each second since the start, and returns the seconds until a checkpoint. The interval is 10 s.
+    /// Takes the facts at each second since the start, and returns the seconds until a checkpoint. The interval is 10
+    /// s.
     fn schedule(archived_after: Option<u64>) -> impl FnMut(u64, Facts) -> Option<u64> {
         let begun = Instant::now();
         let mut schedule = Schedule::new(Duration::from_secs(10), archived_after.map(Duration::from_secs), begun);

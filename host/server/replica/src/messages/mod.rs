@@ -1,5 +1,5 @@
-//! Raft messages between hosts. Owns the `streams` that carry them and which hosts have one (`roster`), the checks of what
-//! arrives (`plausible`), and what the nodes are told when a host is lost (`silence`).
+//! Raft messages between hosts. Owns the `streams` that carry them and which hosts have one (`roster`), the checks of
+//! what arrives (`plausible`), and what the nodes are told when a host is lost (`silence`).
 
 mod plausible;
 pub mod roster;

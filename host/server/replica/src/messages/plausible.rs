@@ -11,8 +11,8 @@ use telegraft_server_member::host::state::HostState;
 
 /// Terms up to this one are accepted whatever the clock says. Elections without a pause need 20 years to reach it.
 const TERM_ALWAYS_MAX: Term = 1 << 32;
-/// Number of terms by which a message may always be ahead of its receiver, so that elections continue if the clocks are set
-/// back after a forged term.
+/// Number of terms by which a message may always be ahead of its receiver, so that elections continue if the clocks are
+/// set back after a forged term.
 const TERMS_AHEAD_MAX: Term = 16;
 
 /// Whether a peer's message may be passed to its group, whose term on this host is `own_term`. Counts it if not.
@@ -34,19 +34,21 @@ pub fn admits(host: &HostState, group: u64, message: &Message, own_term: impl Fn
     false
 }
 
-/// The highest term that is accepted: the number of microseconds since the Unix epoch. A group that gets the highest term
-/// that the core accepts can never elect a leader again. This bound is far below that one, and rises faster than elections can
-/// raise a term. It is about the same on all hosts, so it also admits the current term on a host that was away for years.
+/// The highest term that is accepted: the number of microseconds since the Unix epoch. A group that gets the highest
+/// term that the core accepts can never elect a leader again. This bound is far below that one, and rises faster than
+/// elections can raise a term. It is about the same on all hosts, so it also admits the current term on a host that was
+/// away for years.
 fn term_max(now_us: u64, own_term: Term) -> Term {
     now_us.max(own_term.saturating_add(TERMS_AHEAD_MAX))
 }
 
-/// Why a machine could not be restored from a snapshot; `None` if it could. A failed restoration stops the host, because the
-/// core has already given up its log. The files of a snapshot are checked when they have arrived.
+/// Why a machine could not be restored from a snapshot; `None` if it could. A failed restoration stops the host,
+/// because the core has already given up its log. The files of a snapshot are checked when they have arrived.
 fn flaw_of(host: &HostState, group: u64, snapshot: &Snapshot) -> Option<&'static str> {
     if group == DIRECTORY_GROUP {
-        // The directory keeps the id with which it was founded, while a recovery gives the hosts another one. A host that has joined
-        // since cannot know the first.
+        // Compare with the directory's id, not the host's. The directory keeps the id with which it was founded, while
+        // a recovery gives the hosts another one. A host that has joined since has no directory yet, and accepts any
+        // id.
         let own = &host.directory.current().cluster_id;
         return match DirectoryState::decode(snapshot.data.clone()) {
             Ok(state) if !state.cluster_id.is_empty() && (own.is_empty() || state.cluster_id == *own) => None,

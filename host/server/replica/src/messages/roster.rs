@@ -41,8 +41,8 @@ use crate::group::groups::Groups;
 const PEERS_MAX: usize = 128;
 /// Interval at which a host that misses other hosts looks for them.
 const SEEK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate. The last
-/// messages of a host that has moved may be late. The longest pause that they may announce comes on top.
+/// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate.
+/// The last messages of a host that has moved may be late. The longest pause that they may announce comes on top.
 const OVERLAP_MIN: Duration = Duration::from_secs(1);
 
 /// The list of other hosts. Cheap to clone.
@@ -58,8 +58,8 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Starts with the hosts that this one learned of when it joined. Never calls those that are `lost`. Must be called within
-    /// the runtime.
+    /// Starts with the hosts that this one learned of when it joined. Never calls those that are `lost`. Must be called
+    /// within the runtime.
     pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults, lost: &[NodeId]) -> Self {
         let roster = Self { host, groups, faults, lost: lost.into(), changing: Arc::default() };
         let member = &roster.host.member;
@@ -93,6 +93,8 @@ impl Roster {
         {
             let silence = known.liveness().silence(Instant::now());
             let pause = heartbeats::for_strangers(self.host.peers.all().len());
+            // If the known address is still heard long after the first call from the new one, the host has not just
+            // moved: two processes run under its id.
             let has_overlapped = silence + pause + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
             // Only the directory says which of the two is the member, so that they cannot keep each other out.
             let directory = self.host.directory.current();
@@ -170,7 +172,7 @@ impl Roster {
         let at = &address.peer;
         let callee = || Callee::member(&self.host, address.id).with_slowness(link.slowness);
         let connect = || anyhow::Ok((channel(at, callee())?, channel(at, callee())?, relay_channel(at, callee())?));
-        let (of_calls, of_messages, for_clients) = match connect() {
+        let (call_channel, message_channel, client_channel) = match connect() {
             Ok(channels) => channels,
             Err(error) => {
                 tracing::error!(peer = address.id, "a host's address cannot be used: {}", chain(&*error));
@@ -178,13 +180,13 @@ impl Roster {
             }
         };
         tracing::info!(peer = address.id, address = address.peer, "another host of the cluster");
-        let peer = PeerState::new(address.clone(), as_of, of_calls, for_clients).with_link(link);
+        let peer = PeerState::new(address.clone(), as_of, call_channel, client_channel).with_link(link);
         let peer = Arc::new(match self.host.peer(address.id) {
             Some(known) => peer.moved_from(&known),
             None => peer,
         });
         let (outbox, messages) = Outboxes::new();
-        let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
+        let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), message_channel);
         self.host.peers.insert(peer.clone(), outbox);
         let roster = self.clone();
         spawn_task("peer", self.faults.clone(), async move {
@@ -196,8 +198,8 @@ impl Roster {
         });
     }
 
-    /// Replaces the connections to a peer when their time limits no longer fit the link. Never returns, because the sender of
-    /// the old connections must still report what it has lost.
+    /// Replaces the connections to a peer when their time limits no longer fit the link. Never returns, because the
+    /// sender of the old connections must still report what it has lost.
     async fn adapt_to_link(&self, peer: &Arc<PeerState>) {
         let link = slow_links::until_changed(&self.host, peer).await;
         {
@@ -212,6 +214,8 @@ impl Roster {
         std::future::pending().await
     }
 
+    /// Removes a host that has left the cluster at the directory's index `as_of`, unless its address is newer than
+    /// that.
     fn forget(&self, id: u64, as_of: Index) {
         let _changing = self.changing.lock();
         if self.host.peer(id).is_some_and(|known| known.as_of <= as_of) {

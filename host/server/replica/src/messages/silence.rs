@@ -1,10 +1,17 @@
-//! Tells the nodes when another host is *lost*: when its verdict is no longer [`Verdict::Up`]. Quiescent nodes rely on that.
+//! Tells the nodes when another host is *lost*: when its verdict is no longer [`Verdict::Up`]. Quiescent nodes rely on
+//! that.
 //!
-//! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
-//! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
-//! had their turn, the others only confirm their leaders: their groups may have continued without them, and be quiescent again.
-//! So do the groups in which that host is a learner: they have not waited for it, and a new one cannot wake them. Nor have
-//! groups waited for a host whose disk had stalled.
+//! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the
+//! hosts seem silent to each other again. So the nodes are woken in batches, and a call wakes its machine's node
+//! itself.
+//!
+//! Some groups may have continued without the host and be quiescent again, so that nothing would bring it up to date.
+//! When the host is back, these nodes only confirm their leaders, which wakes their groups without an election:
+//!
+//! - the nodes that had not been woken yet;
+//! - the leaders of groups in which that host is a learner, because they have not waited for it, and a new learner
+//!   cannot wake them;
+//! - the leaders of groups that have not waited for a host whose disk had stalled.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +29,8 @@ use telegraft_server_member::{
 
 use crate::group::{groups::Groups, inbox::NodeHandle, state::GroupState};
 
-/// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of its hosts.
+/// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of
+/// its hosts.
 const WOKEN_MAX: usize = 64;
 /// Time after which a node that is still awake no longer delays others.
 const TURN_MAX: Duration = Duration::from_secs(2);
@@ -32,12 +40,15 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
     let mut losses: BTreeMap<NodeId, Loss> = BTreeMap::new();
     loop {
         let heartbeat = host.settings.raft.host_heartbeat();
-        match shortest_pause(&host).filter(|_| losses.is_empty()) {
-            // By then, the next heartbeat is overdue.
-            Some(left) => drop(tokio::time::timeout(left + heartbeat * 2, host.peers.until_stream_ends()).await),
-            None => beat::wait(heartbeat).await,
+        match shortest_pause(&host) {
+            // All hosts are idle. Two intervals after the shortest pause, the next heartbeat is overdue.
+            Some(pause) if losses.is_empty() => {
+                drop(tokio::time::timeout(pause + heartbeat * 2, host.peers.until_stream_ends()).await);
+            }
+            _ => beat::wait(heartbeat).await,
         }
         let peers = host.peers.all();
+        // Begin a loss for each host whose stream has ended, or that has newly fallen silent.
         for id in peers.keys() {
             let has_ended = host.peers.take_ended_stream(*id);
             if has_ended || host.verdict(*id) != Verdict::Up && losses.get(id).is_none_or(|loss| loss.is_over) {
@@ -45,6 +56,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
                 losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
             }
         }
+        // Queue the groups that may have continued without a host whose disk had stalled.
         for (&id, _) in peers.iter().filter(|(_, peer)| peer.update_excuse()) {
             let over =
                 || Loss { peer: id, waiting: Vec::new(), woken: Vec::new(), is_over: true, missed_messages: true };
@@ -56,9 +68,13 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
             loss.waiting
                 .extend(groups.all().into_iter().filter(|node| is_behind(node.group()) || !node.is_quiescent()));
         }
+        // Notice the hosts that are back, and wake the next batch of nodes for each loss.
         for (id, loss) in &mut losses {
             // A host that has left the cluster is no longer missed.
-            let lost = peers.get(id).filter(|_| host.verdict(*id) != Verdict::Up);
+            let lost = match peers.get(id) {
+                Some(peer) if host.verdict(*id) != Verdict::Up => Some(peer),
+                _ => None,
+            };
             loss.missed_messages |= lost.is_some_and(|peer| peer.liveness().may_miss_messages(Instant::now()));
             let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
             if let Some(peer) = peers.get(id) {
@@ -82,8 +98,8 @@ fn shortest_pause(host: &HostState) -> Option<Duration> {
     host.peers.all().values().map(|peer| peer.liveness().pause_left(now)).min().filter(|left| !left.is_zero())
 }
 
-/// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and the first
-/// elections begin at once.
+/// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and
+/// the first elections begin at once.
 pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, had_lasted: bool) {
     let id = peer.address.id;
     if had_lasted {
@@ -117,21 +133,24 @@ struct Loss {
 }
 
 impl Loss {
-    /// Tells the nodes that are awake, and some of those without a quorum.
+    /// Reports the loss at once to the nodes that are awake, and to a batch of the quiescent ones that have no quorum
+    /// anymore. The other quiescent nodes that the lost host or this one leads wait for [`Self::wake_next`].
     async fn begin(host: &HostState, groups: &Groups, peer: NodeId) -> Self {
-        let (mut waiting, mut told): (Vec<_>, Vec<_>) = groups.all().into_iter().partition(NodeHandle::is_quiescent);
+        let (mut waiting, mut notified): (Vec<_>, Vec<_>) =
+            groups.all().into_iter().partition(NodeHandle::is_quiescent);
         waiting.retain(|node| [peer, host.id()].contains(&node.group().leader()));
         // These stay awake until a quorum is back, and only show that they have no leader.
-        told.extend(waiting.extract_if(.., |node| !has_quorum(host, node, peer)).take(WOKEN_MAX));
-        tell(&told, peer).await;
+        notified.extend(waiting.extract_if(.., |node| !has_quorum(host, node, peer)).take(WOKEN_MAX));
+        tell(&notified, peer).await;
         Self { peer, waiting, woken: Vec::new(), is_over: false, missed_messages: false }
     }
 
-    /// Wakes as many nodes as have become quiescent again. While the host is lost, only those that could elect its successor.
+    /// Wakes the next batch: as many nodes as have become quiescent again since the last one. While the host is lost,
+    /// only nodes that it led are woken, if they have a quorum to elect its successor.
     async fn wake_next(&mut self, host: &HostState) {
         let peer = self.peer;
         let now = Instant::now();
-        self.woken.retain(|(node, begun)| !node.is_quiescent() && now - *begun < TURN_MAX);
+        self.woken.retain(|(node, woken_at)| !node.is_quiescent() && now - *woken_at < TURN_MAX);
         let is_due = |node: &mut NodeHandle| {
             if self.is_over {
                 self.missed_messages

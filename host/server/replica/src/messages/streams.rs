@@ -81,16 +81,16 @@ impl Sender {
     /// Sends messages until the host stops, or the peer leaves or moves.
     pub async fn run(self, Queued { mut urgent, mut appends, first }: Queued) {
         let mut pauses = RECONNECT_PAUSES;
-        let mut unanswered = 0_u32;
+        let mut failed_attempts = 0_u32;
         while !urgent.is_closed() {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let mut lost = Lost::new();
             let returned = self.peer.next_return();
             let callee = Callee::member(&self.host, self.id()).with_slowness(self.peer.slowness);
             // The address was checked when the other channel was created.
             let Ok(channel) = append_channel(&self.peer.address.peer, callee) else { return };
             let carry_appends = async {
-                // A stranger needs no such connection.
+                // Wait for the first Raft message. A peer that has got none needs no second connection.
                 first.wait().await;
                 self.carry(channel, &mut appends, &first, Some(&mut lost)).await;
             };
@@ -101,13 +101,13 @@ impl Sender {
             }
             // The stream may have failed only because its time limits are too short for the link.
             self.peer.link_check.notify_one();
-            let lasted = begun.elapsed() >= self.peer.slowness.scale(STREAM_LIFE_MIN);
+            let lasted = started_at.elapsed() >= self.peer.slowness.scale(STREAM_LIFE_MIN);
             silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
             if lasted {
                 pauses.reset();
             }
-            unanswered = if lasted || !self.peer.connected() { 0 } else { unanswered.saturating_add(1) };
-            if unanswered == ONE_WAY_ATTEMPTS {
+            failed_attempts = if lasted || !self.peer.connected() { 0 } else { failed_attempts.saturating_add(1) };
+            if failed_attempts == ONE_WAY_ATTEMPTS {
                 let peer = self.id();
                 let address = &self.peer.address.peer;
                 tracing::warn!(
@@ -127,8 +127,9 @@ impl Sender {
         }
     }
 
-    /// Runs one stream until it ends. That of appends has `unsent`, which then lists the snapshots that could not be sent. The
-    /// other one carries this host's heartbeats.
+    /// Runs one stream until it ends. The stream of appends is given `unsent`, which afterward lists the groups whose
+    /// snapshot messages were taken from the queue but not sent. The urgent stream has no `unsent`, and also carries
+    /// this host's heartbeats.
     async fn carry(
         &self,
         channel: Channel,
@@ -163,14 +164,19 @@ impl Sender {
             }
             frame::drop_repeated(&mut messages);
             carried.drop_copies(&mut messages);
-            let is_snapshot = |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
-            unsent.iter_mut().for_each(|unsent| unsent.extend(messages.iter().filter_map(is_snapshot)));
+            let group_of_snapshot =
+                |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
+            if let Some(unsent) = &mut unsent {
+                unsent.extend(messages.iter().filter_map(group_of_snapshot));
+            }
             tokio::select! {
                 biased;
                 end = &mut call => return self.ended(end),
                 sent = frames.send(self.in_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
             }
-            unsent.iter_mut().for_each(|unsent| unsent.clear());
+            if let Some(unsent) = &mut unsent {
+                unsent.clear();
+            }
         }
     }
 
@@ -208,6 +214,8 @@ impl Sender {
         }
     }
 
+    /// Records why a stream has ended, if the peer has refused this host: as no member, as of another cluster, or in
+    /// the TLS handshake.
     fn ended<T>(&self, end: Result<T, Failure>) {
         if let Err(Failure::Status(status)) = end {
             let refusal = refusals::said_by_host(&status);
@@ -229,8 +237,8 @@ impl Sender {
         }
     }
 
-    /// Tells the cores that their snapshots were not sent. Whether a snapshot has arrived, the peer itself says: it fetches
-    /// the files first.
+    /// Tells the cores that their snapshots were not sent. Whether a snapshot has arrived, the peer itself says: it
+    /// fetches the files first.
     async fn report_lost(&self, groups: &[u64]) {
         for group in groups {
             if let Some(node) = self.groups.get(*group) {
@@ -285,6 +293,7 @@ impl Drop for OpenStream {
     }
 }
 
+/// Passes the messages of a peer's stream to their groups, and records the rest of each frame, until the stream ends.
 async fn take_in(
     host: &HostState,
     groups: &Groups,

@@ -1,7 +1,7 @@
 //! Notices on which machine a thread works when it ends the process, and appends that to the file of
-//! [crashes](super::crashes). A thread only notes its work in memory, so nothing is written until it aborts, gets a fatal
-//! signal, or panics. `kill -9`, a power loss and the signals of other processes leave no record here; [`large`](super::large)
-//! notices those that an entry's memory has caused.
+//! [crashes](super::crashes). A thread only notes its work in memory, so nothing is written until it aborts, gets a
+//! fatal signal, or panics. `kill -9`, a power loss and the signals of other processes leave no record here;
+//! [`large`](super::large) notices those that an entry's memory has caused.
 
 #![allow(unsafe_code, reason = "signal handlers have no safe form")]
 
@@ -35,8 +35,8 @@ thread_local! {
     static SUSPECT: Cell<Option<Crash>> = const { Cell::new(None) };
 }
 
-/// Records crashes in this file from now on. Must be called before the Wasm engine starts: its handlers take the signals that
-/// are a guest's traps, and pass on only the others.
+/// Records crashes in this file from now on. Must be called before the Wasm engine starts: its handlers take the
+/// signals that are a guest's traps, and pass on only the others.
 pub fn record_crashes_in(file: File) -> nix::Result<()> {
     if RECORDS.set(file).is_err() {
         return Ok(());
@@ -50,8 +50,11 @@ pub fn record_crashes_in(file: File) -> nix::Result<()> {
     Ok(())
 }
 
+/// Records a crash, unless another process has sent the signal. Then restores the previous action, and lets the signal
+/// take effect.
 extern "C" fn on_signal(number: libc::c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
-    // SAFETY: the kernel passes a valid pointer. A signal that was sent, and not caused by an instruction, names its sender.
+    // SAFETY: the kernel passes a valid pointer. A signal that was sent, and not caused by an instruction, names its
+    // sender.
     let sender = unsafe { ((*info).si_code <= 0).then(|| (*info).si_pid()) };
     if sender.is_none_or(|sender| u32::try_from(sender) == Ok(std::process::id())) {
         record();
@@ -90,8 +93,8 @@ pub(super) fn append(crash: Crash) {
     let _ = file.write_all(line.get_ref().get(..length).unwrap_or_default());
 }
 
-/// While it exists, this thread works for one machine. It must not be held across an `await`. It has the work
-/// that it interrupts.
+/// While this guard exists, a crash of this thread counts against one machine. It must not be held across an `await`.
+/// Guards nest: each holds the previous suspect, and restores it when it is dropped.
 pub struct Blame(Option<Crash>);
 
 impl Blame {

@@ -1,8 +1,8 @@
 //! The crashes of this host's earlier processes, and which machines they halt. [`blame`](super::blame) writes them.
 //!
-//! The file `crashes` in the data folder has a line for each, with five fields separated by spaces: the time in seconds since
-//! the Unix epoch, the machine's group, how often the machine had been resumed, the work (`apply`, `read`, `open`,
-//! `large` or `oversized`), and the index of the entry that was being applied, or 0. Other lines are ignored.
+//! The file `crashes` in the data folder has a line for each, with five fields separated by spaces: the time in seconds
+//! since the Unix epoch, the machine's group, how often the machine had been resumed, the work (`apply`, `read`,
+//! `open`, `large` or `oversized`), and the index of the entry that was being applied, or 0. Other lines are ignored.
 
 use std::{
     fmt,
@@ -85,6 +85,7 @@ impl Crash {
         })
     }
 
+    /// Whether the crash happened while the machine wrote, but outside any entry, as in a commit.
     fn is_in_commit(&self) -> bool {
         self.work == Work::Apply && self.entry == 0
     }
@@ -147,28 +148,34 @@ impl Crashes {
         self.0.write().push(crash);
     }
 
-    /// Whether the newest crash for the machine of a group, or the one before it, was in a commit, which has many entries.
+    /// Whether the newest crash for the machine of a group, or the one before it, was in a commit, which has many
+    /// entries.
     pub fn was_in_commit(&self, group: u64) -> bool {
         self.0.read().iter().rev().filter(|crash| crash.group == group).take(2).any(Crash::is_in_commit)
     }
 
-    /// The crash that halts the machine of a group, which has been `resumed` so many times. Crashes from before the newest
-    /// resumption do not count. It names an entry only if the crash before it was at the same one, or in a commit.
+    /// The crash that halts the machine of a group, which has been `resumed` so many times; `None` if the machine may
+    /// run. Crashes from before the newest resumption do not count. The machine halts after:
+    ///
+    /// - one oversized entry;
+    /// - [`KILLS_MAX`] kills in the same large entry;
+    /// - a crash at an entry, if the crash before it was at the same entry or in a commit;
+    /// - any other two crashes within [`REPEATED_WITHIN_S`]. No entry is to blame then, so the result names none.
     pub fn repeated(&self, group: u64, resumed: u64) -> Option<Crash> {
         let all = self.0.read();
-        let own = || all.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
-        let newest = *own().next()?;
-        let kills = own().filter(|crash| (crash.work, crash.entry) == (Work::Large, newest.entry));
+        let newest_first = || all.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
+        let newest = *newest_first().next()?;
+        let kills = newest_first().filter(|crash| (crash.work, crash.entry) == (Work::Large, newest.entry));
         match newest.work {
             Work::Oversized => return Some(newest),
             Work::Large => return (kills.count() >= KILLS_MAX).then_some(newest),
             Work::Apply | Work::Read | Work::Open => {}
         }
-        let before = own().filter(|crash| crash.work != Work::Large).nth(1)?;
-        if newest.entry > 0 && (newest.entry == before.entry || before.is_in_commit()) {
+        let previous = newest_first().filter(|crash| crash.work != Work::Large).nth(1)?;
+        if newest.entry > 0 && (newest.entry == previous.entry || previous.is_in_commit()) {
             return Some(newest);
         }
-        (newest.time_s.abs_diff(before.time_s) <= REPEATED_WITHIN_S).then_some(Crash { entry: 0, ..newest })
+        (newest.time_s.abs_diff(previous.time_s) <= REPEATED_WITHIN_S).then_some(Crash { entry: 0, ..newest })
     }
 }
 

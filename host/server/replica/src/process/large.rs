@@ -1,6 +1,7 @@
-//! Notices the entries for whose memory the system may kill this process. A kill cannot be handled, so the file `large-entries`
-//! lists such entries while they run, in the form of [crashes](super::crashes). What the next process finds there becomes a crash.
-//! Entries that take little memory are never listed, so a kill among them counts for nothing.
+//! Notices the entries for whose memory the system may kill this process. A kill cannot be handled, so the file
+//! `large-entries` lists such entries while they run, in the form of [crashes](super::crashes). What the next process
+//! finds there becomes a crash. Entries that take little memory are never listed, so a kill among them counts for
+//! nothing.
 
 use std::{
     collections::BTreeMap,
@@ -55,6 +56,8 @@ pub fn forget() {
     WATCH.get().inspect(|watch| drop(watch.file.set_len(0)));
 }
 
+/// Called on the thread that applies an entry, when the entry has become large, has ended, or was refused more memory.
+/// Rewrites the file with the large entries that run now.
 fn note(growth: Growth) {
     let Some((watch, suspect)) = WATCH.get().zip(blame::suspect()) else { return };
     if suspect.work != Work::Apply || suspect.entry == 0 {
@@ -73,6 +76,7 @@ fn note(growth: Growth) {
         }
     }
     let lines: String = running.values().map(|crash| crash.to_string() + "\n").collect();
-    // On a full disk, kills are not counted. The system keeps what was written when it kills a process, so nothing is synced.
+    // On a full disk, kills are not counted. The system keeps what was written when it kills a process, so nothing is
+    // synced.
     let _ = watch.file.set_len(0).and_then(|()| watch.file.write_all_at(lines.as_bytes(), 0));
 }

@@ -1,8 +1,8 @@
 //! The log entries of traced writes, so that every host can add spans for writing and applying them.
 //!
-//! The trace is not in the entry, which is stored, and is applied again after a restart. The leader tells it to the other
-//! members beside its Raft messages. An entry has no index yet at that time, so it is known by the beginning of its data: the
-//! command's time and entropy.
+//! The trace is not in the entry, which is stored, and is applied again after a restart. The leader tells it to the
+//! other members beside its Raft messages. An entry has no index yet at that time, so it is known by the beginning of
+//! its data: the command's time and entropy.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -60,13 +60,13 @@ impl Traced {
 pub fn proposed(data: &[u8], span: &Span, peers: impl FnOnce() -> Vec<NodeId>) {
     let (Some(parent), Some(key)) = (span.as_parent(), data.first_chunk()) else { return };
     let peers = peers();
-    let told = TracedEntry { beginning: Bytes::copy_from_slice(key), parent: parent.to_bytes() };
+    let announcement = TracedEntry { beginning: Bytes::copy_from_slice(key), parent: parent.to_bytes() };
     let Some(mut traced) = traced() else { return };
     traced.add(*key, parent);
     for peer in peers {
-        let untold = traced.untold.entry(peer).or_default();
-        if untold.len() < ENTRIES_MAX {
-            untold.push(told.clone());
+        let unsent = traced.untold.entry(peer).or_default();
+        if unsent.len() < ENTRIES_MAX {
+            unsent.push(announcement.clone());
         }
     }
 }
@@ -76,10 +76,13 @@ pub fn to_tell(peer: NodeId) -> Vec<TracedEntry> {
     traced().and_then(|mut traced| traced.untold.remove(&peer)).unwrap_or_default()
 }
 
-/// Takes in what a leader has told.
-pub fn heard(told: &[TracedEntry]) {
-    let Some(mut traced) = told.first().and_then(|_| traced()) else { return };
-    for TracedEntry { beginning, parent } in told.iter().take(ENTRIES_MAX) {
+/// Records the traced entries that a leader has announced.
+pub fn heard(announced: &[TracedEntry]) {
+    if announced.is_empty() {
+        return;
+    }
+    let Some(mut traced) = traced() else { return };
+    for TracedEntry { beginning, parent } in announced.iter().take(ENTRIES_MAX) {
         if let (Ok(key), Some(parent)) = (Key::try_from(&beginning[..]), Parent::of_bytes(parent)) {
             traced.add(key, parent);
         }

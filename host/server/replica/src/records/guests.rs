@@ -1,5 +1,5 @@
-//! The newest lines that guests have logged on this host, for `telegraft logs`, and the slow-command log. Owns the bounds of
-//! the lines, which all machines share.
+//! The newest lines that guests have logged on this host, for `telegraft logs`, and the slow-command log. Owns the
+//! bounds of the lines, which all machines share.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -50,13 +50,24 @@ impl Logger {
     }
 }
 
+/// A line in the buffer.
+struct BufferedLine {
+    /// The group of the machine that has logged it.
+    group: u64,
+    /// Number of lines that this machine had logged before it, including those that were dropped.
+    sequence: u64,
+    line: LogLine,
+}
+
+/// The newest lines of all machines.
 #[derive(Default)]
 struct Kept {
+    /// A random number that identifies this process in cursors.
     process: u64,
-    /// Each line with its machine's group, and the number of that machine's lines before it.
-    lines: VecDeque<(u64, u64, LogLine)>,
+    lines: VecDeque<BufferedLine>,
     /// Number of lines that were removed from the front.
     removed: u64,
+    /// The size of the texts in `lines`.
     bytes: usize,
 }
 
@@ -128,15 +139,15 @@ pub fn lines(logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLin
 /// The lines that are kept of these entries of a machine, by index and position. An entry that ran again has them once.
 pub fn of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u32), LogLine> {
     let kept = KEPT.lock();
-    let own = kept.lines.iter().filter(|(of, _, line)| *of == group && indexes.contains(&line.index));
-    let of_commands = own.map(|(.., line)| line).filter(|line| line.source() == Source::Command);
+    let own = kept.lines.iter().filter(|buffered| buffered.group == group && indexes.contains(&buffered.line.index));
+    let of_commands = own.map(|buffered| &buffered.line).filter(|line| line.source() == Source::Command);
     of_commands.map(|line| ((line.index, line.position), line.clone())).collect()
 }
 
 /// At most `limit` lines of all machines after `position`, each with its machine's group.
 pub fn all_after(position: u64, limit: usize) -> Page<(u64, LogLine)> {
     let kept = KEPT.lock();
-    Page::of(&kept.lines, kept.removed, (position, limit), |(group, _, line)| (*group, line.clone()))
+    Page::of(&kept.lines, kept.removed, position, limit, |buffered| (buffered.group, buffered.line.clone()))
 }
 
 /// The number that tells this process from earlier ones in a cursor.
@@ -147,32 +158,36 @@ pub fn process() -> u64 {
 impl Kept {
     fn add(&mut self, logger: &Logger, line: LogLine) {
         self.bytes += line.text.len();
-        self.lines.push_back((logger.group, logger.lines.fetch_add(1, Relaxed), line));
+        let sequence = logger.lines.fetch_add(1, Relaxed);
+        self.lines.push_back(BufferedLine { group: logger.group, sequence, line });
         while (self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX)
-            && let Some((.., oldest)) = self.lines.pop_front()
+            && let Some(oldest) = self.lines.pop_front()
         {
-            self.bytes -= oldest.text.len();
+            self.bytes -= oldest.line.text.len();
             self.removed += 1;
         }
     }
 
+    /// See [`lines`]. A cursor has two positions. `of_host` counts the lines of all machines, and says where to
+    /// continue. `of_machine` counts the lines of this machine, and shows how many of them the client has missed.
     fn read(&self, logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
         let process = self.process;
         // All lines are new to a client that knew an earlier process.
         let cursor = cursor.map(|cursor| if cursor.process == process { cursor } else { LogCursor::default() });
-        let known = cursor.map_or(0, |cursor| cursor.of_host.saturating_sub(self.removed));
-        let later = self.lines.iter().enumerate().skip(usize::try_from(known).unwrap_or(usize::MAX));
-        let own: Vec<_> = later.filter(|(_, (group, ..))| *group == logger.group).collect();
+        let seen_count = cursor.map_or(0, |cursor| cursor.of_host.saturating_sub(self.removed));
+        let unseen = self.lines.iter().enumerate().skip(usize::try_from(seen_count).unwrap_or(usize::MAX));
+        let own: Vec<_> = unseen.filter(|(_, buffered)| buffered.group == logger.group).collect();
+        // Without a cursor, the client gets the newest lines.
         let own = if cursor.is_some() { &own[..] } else { &own[own.len().saturating_sub(limit)..] };
         let (sent, rest) = own.split_at(limit.min(own.len()));
         let (position, of_machine) = match rest.first() {
-            Some((position, (_, before, _))) => (*position, *before),
+            Some((position, next)) => (*position, next.sequence),
             None => (self.lines.len(), logger.lines.load(Relaxed)),
         };
         let passed = cursor.map_or(0, |cursor| of_machine.saturating_sub(cursor.of_machine));
         LogLines {
             host_id: 0,
-            lines: sent.iter().map(|(_, (.., line))| line.clone()).collect(),
+            lines: sent.iter().map(|(_, buffered)| buffered.line.clone()).collect(),
             cursor: Some(LogCursor { process, of_host: self.removed + position as u64, of_machine }),
             lost: passed.saturating_sub(sent.len() as u64),
         }

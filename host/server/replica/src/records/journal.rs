@@ -1,4 +1,5 @@
-//! The log lines and the failed calls of all machines on this host, for a reader that follows them, such as `telegraft dev`.
+//! The log lines and the failed calls of all machines on this host, for a reader that follows them, such as
+//! `telegraft dev`.
 
 use telegraft_directory::State;
 use telegraft_proto::v1::{JournalCursor, JournalItem, JournalPage, journal_item::Item};
@@ -14,10 +15,10 @@ const FAILURES_MAX: usize = 200;
 pub fn after(cursor: Option<JournalCursor>, directory: &State) -> JournalPage {
     let process = guests::process();
     // Everything is new to a client that knew an earlier process.
-    let known = cursor.filter(|cursor| cursor.process == process).unwrap_or_default();
+    let start = cursor.filter(|cursor| cursor.process == process).unwrap_or_default();
     // A call's lines are recorded before its failure, so in this order no failure comes in a page before them.
-    let [writes, reads] = outcomes::failures_after(known.writes, known.reads, FAILURES_MAX);
-    let lines = guests::all_after(known.lines, LINES_MAX);
+    let [writes, reads] = outcomes::failures_after(start.writes, start.reads, FAILURES_MAX);
+    let lines = guests::all_after(start.lines, LINES_MAX);
     let item = |group, item| {
         let machine = directory.machines.get(&group).map(|record| record.name.clone()).unwrap_or_default();
         JournalItem { machine, group, item: Some(item) }

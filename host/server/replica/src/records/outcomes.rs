@@ -1,5 +1,5 @@
-//! How the newest entries have ended on this host, and which reads have failed. Owns the bounds of these records, which all
-//! machines share. An entry that succeeds costs four numbers, under a lock that is taken once for its batch.
+//! How the newest entries have ended on this host, and which reads have failed. Owns the bounds of these records, which
+//! all machines share. An entry that succeeds costs four numbers, under a lock that is taken once for its batch.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,8 @@ struct Ended {
     code: i32,
 }
 
-/// Records a batch of entries that a machine has applied. `spent` has the calls of its guests, in the order of their indexes.
+/// Records a batch of entries that a machine has applied. `spent` has the calls of its guests, in the order of their
+/// indexes.
 pub fn applied<'a>(group: u64, entries: impl Iterator<Item = (&'a Entry, &'a Outcome)> + Clone, spent: &[Spent]) {
     let cost = |index| {
         let call = spent.binary_search_by_key(&index, |call| call.index).ok().and_then(|at| spent.get(at));
@@ -93,15 +94,15 @@ pub fn rejected(rejection: &Rejection) -> CallOutcome {
 /// The outcomes that are remembered of these entries of a machine.
 pub fn of_entries(group: u64, indexes: &RangeInclusive<Index>) -> BTreeMap<Index, CallOutcome> {
     let is_wanted = |of: u64, index: Index| of == group && indexes.contains(&index);
-    let mut found = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
     for &Ended { index, fuel, time_ns, code, .. } in ENTRIES.lock().iter().filter(|one| is_wanted(one.group, one.index))
     {
-        found.insert(index, CallOutcome { code, fuel, time_ns, ..CallOutcome::default() });
+        outcomes.insert(index, CallOutcome { code, fuel, time_ns, ..CallOutcome::default() });
     }
     for (_, call) in FAILED_ENTRIES.lock().iter().filter(|(of, call)| is_wanted(*of, call.index)) {
-        found.insert(call.index, call.outcome.clone().unwrap_or_default());
+        outcomes.insert(call.index, call.outcome.clone().unwrap_or_default());
     }
-    found
+    outcomes
 }
 
 /// At most `limit` failed entries after one position, and as many failed reads after another, each with its group.
@@ -116,7 +117,7 @@ fn failed(index: Index, method: &str, outcome: CallOutcome) -> FailedCall {
     FailedCall { time_us, index, is_read: false, method, outcome: Some(outcome) }
 }
 
-/// What a rejected entry has asked of the module; empty if nothing.
+/// The name of the module's method or hook that a rejected entry has called; empty if it has called none.
 fn method_of(entry: &Entry, rejection: &Rejection) -> String {
     match (Command::decode(entry.data.clone()).ok().and_then(|command| command.body), &rejection.cause) {
         (Some(Body::Call(call)), _) => call.method,

@@ -26,7 +26,7 @@ use tonic::Streaming;
 const QUEUE_MAX: usize = 4_096;
 /// Maximum number of writes that are buffered in a stream.
 const REQUESTS_UNDER_WAY_MAX: usize = 64;
-/// Number of waiting callers of one peer above which callers that are gone are removed.
+/// Number of callers that wait for one peer's replies, above which those that are gone are removed.
 const CALLERS_MAX: usize = 16_384;
 
 /// The result of forwarding a write.
@@ -46,8 +46,9 @@ pub enum Forwarded {
     },
 }
 
+/// A write in the queue to a peer.
 struct Job {
-    /// Without its id and its time limit.
+    /// The stream fills in the request's id and its time limit when it sends the request.
     request: ForwardRequest,
     deadline: Instant,
     answer: oneshot::Sender<Forwarded>,
@@ -82,6 +83,7 @@ impl Forward {
             .await
     }
 
+    /// Queues a request for the task of that peer. A full queue counts as not sent, so the caller may retry.
     async fn send(&self, leader: NodeId, mut request: ForwardRequest, deadline: Instant) -> Forwarded {
         let Some(queue) = self.queue_to(leader) else { return Forwarded::NotSent };
         let (answer, receiver) = oneshot::channel();
@@ -94,6 +96,7 @@ impl Forward {
         match tokio::time::timeout_at(deadline.into(), receiver).await {
             Ok(Ok(forwarded)) => forwarded,
             Ok(Err(_)) => Forwarded::Lost,
+            // The caller cannot tell whether the job has left the queue, so it must assume that it has.
             Err(_) => Forwarded::TimedOut { sent: true },
         }
     }
@@ -101,15 +104,15 @@ impl Forward {
     /// The queue to a host. Creates a new one if the host's address has changed.
     fn queue_to(&self, id: NodeId) -> Option<mpsc::Sender<Job>> {
         let peer = self.host.peer(id)?;
-        let mut lines = self.lines.lock();
-        if let Some((known, queue)) = lines.get(&id)
-            && Arc::ptr_eq(known, &peer)
+        let mut queues = self.lines.lock();
+        if let Some((queue_peer, queue)) = queues.get(&id)
+            && Arc::ptr_eq(queue_peer, &peer)
         {
             return Some(queue.clone());
         }
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         spawn_task("forward", self.faults.clone(), forward_to(self.host.clone(), peer.clone(), jobs));
-        lines.insert(id, (peer, queue.clone()));
+        queues.insert(id, (peer, queue.clone()));
         Some(queue)
     }
 }
@@ -123,7 +126,8 @@ async fn forward_to(host: Arc<HostState>, peer: Arc<PeerState>, mut jobs: mpsc::
             Exchange::new(requests).carry(first, replies, &mut jobs).await;
             continue;
         }
-        // The leader has not accepted the stream at once. This write and those that arrived meanwhile return for another attempt.
+        // The leader has not accepted the stream at once. This write and those that arrived meanwhile return for
+        // another attempt.
         for job in std::iter::once(first).chain(std::iter::from_fn(|| jobs.try_recv().ok())) {
             let _ = job.answer.send(Forwarded::NotSent);
         }
@@ -133,6 +137,7 @@ async fn forward_to(host: Arc<HostState>, peer: Arc<PeerState>, mut jobs: mpsc::
 /// One open stream: its requests, and the callers that wait for replies.
 struct Exchange {
     requests: mpsc::Sender<ForwardRequest>,
+    /// By the id of the request.
     callers: BTreeMap<u64, oneshot::Sender<Forwarded>>,
     next_id: u64,
     /// Number of callers at which those that are gone are removed next.
@@ -150,9 +155,9 @@ impl Exchange {
     /// Forwards jobs until the stream breaks or `jobs` is closed. Then tells all waiting callers that their answers are
     /// lost.
     async fn carry(mut self, first: Job, mut replies: Streaming<ForwardReply>, jobs: &mut mpsc::Receiver<Job>) {
-        let mut state = self.send(first, &mut replies).await;
-        while state.is_ok() {
-            state = tokio::select! {
+        let mut stream_state = self.send(first, &mut replies).await;
+        while stream_state.is_ok() {
+            stream_state = tokio::select! {
                 job = jobs.recv() => match job {
                     Some(job) => self.send(job, &mut replies).await,
                     None => break,
@@ -171,6 +176,8 @@ impl Exchange {
         }
     }
 
+    /// Puts one write on the stream, and registers its caller. If the stream is full, this waits for room only until
+    /// the next reply arrives: replies must be read meanwhile, so the write then returns to its caller as not sent.
     async fn send(&mut self, job: Job, replies: &mut Streaming<ForwardReply>) -> Result<(), Broken> {
         let timeout = job.deadline.saturating_duration_since(Instant::now());
         if timeout.is_zero() {
@@ -195,6 +202,7 @@ impl Exchange {
         }
     }
 
+    /// Passes a reply to the caller that waits for it, if there still is one. Fails if the stream has ended instead.
     fn settle<E>(&mut self, reply: Result<Option<ForwardReply>, E>) -> Result<(), Broken> {
         let Ok(Some(reply)) = reply else { return Err(Broken) };
         let Some(answer) = self.callers.remove(&reply.id) else { return Ok(()) };

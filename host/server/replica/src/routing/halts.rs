@@ -1,4 +1,5 @@
-//! Tells the host that one of its replicas is halted. A host that has all machines otherwise never looks for calls to forward.
+//! Tells the host that one of its replicas is halted, so that the replica's calls are forwarded to other hosts. Without
+//! this hint, a host that has replicas of all machines never looks for calls to forward.
 
 use std::sync::Arc;
 

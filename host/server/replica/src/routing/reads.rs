@@ -1,5 +1,10 @@
-//! Reads: finds the index that a read must see, and has it answered there. The machine's task answers a short read that needs
-//! its open transaction, and a small pool of threads all others.
+//! The path of a read. It first finds the index that it must see, which depends on its consistency, and then runs in
+//! one of two places:
+//!
+//! - A *short read* that needs entries of the machine's open transaction is offered to the machine's task, which runs
+//!   it between two batches of entries. That saves a commit.
+//! - Any other read, and a short read that the task declines, waits until those entries are committed, and runs on a
+//!   small pool of threads.
 //!
 //! A read whose caller is gone is canceled, whether it waits for a thread or runs: its deadline has
 //! passed, it has run for `machine.query_time_max`, or its future was dropped, which happens when
@@ -18,7 +23,7 @@ use telegraft_machine::{MachineReader, Read};
 use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Outcome, Queries as _, ReadsNeed, chain};
 use telegraft_proto::{
-    internal::{Call, Caller, ReadRequest},
+    internal::{Caller, ReadRequest},
     v1::Consistency,
 };
 use telegraft_raft::Index;
@@ -46,13 +51,13 @@ use crate::{
 /// Maximum number of reads that wait for a thread. Further reads are refused as overload.
 const QUEUE_MAX: usize = 4_096;
 /// Pause before the node is asked again after it knew no leader. A change of leadership ends it early.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a linearizable read waits for replicas that differ to be settled.
 const SETTLE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// What a thread does for a read: returns the index of the state that it has read, and the answer, or `None` if the read was
-/// canceled. A fault is a failure of this host.
+/// What a thread does for a read: returns the index of the state that it has read, and the answer, or `None` if the
+/// read was canceled. A fault is a failure of this host.
 pub type Query<T> = Box<dyn FnOnce(&Cancellation) -> Result<Option<(Index, T)>, MachineFault> + Send>;
 
 /// A read, as the threads see it.
@@ -60,7 +65,8 @@ type Run = Box<dyn FnOnce() + Send>;
 
 /// What a read's caller shares with the threads.
 struct Ticket<T> {
-    /// The read and its place in the queue, until a thread takes it or its caller is gone. That frees its memory.
+    /// The read and its slot in the queue. `None` once a thread has taken it, or its caller is gone. So an abandoned
+    /// read frees its request and its slot at once, although its closure stays in the queue.
     waiting: Mutex<Option<(Job<T>, OwnedSemaphorePermit)>>,
     cancellation: Cancellation,
     /// When a thread began with the read.
@@ -86,9 +92,10 @@ struct Job<T> {
 }
 
 impl<T> Job<T> {
-    /// Answers the read. If this host lacks resources such as memory or files, only this read fails. Returns the fault if the
-    /// data is damaged.
+    /// Runs the read, and sends the answer unless the read was canceled. If this host lacks resources such as memory or
+    /// files, only this read fails. Returns the fault only if the machine's data is damaged.
     fn run(self, group: &GroupState, cancellation: &Cancellation) -> Option<MachineFault> {
+        // A replica that is stopping may have removed its files, so a failure is expected then, and is not logged.
         let answer = group.run_read(|| (self.query)(cancellation)).transpose()?.inspect_err(|fault| {
             if !group.folder.is_closed() {
                 tracing::error!(name = self.name, fault = %chain(fault), "a read failed on this host");
@@ -136,7 +143,8 @@ struct Needed {
 }
 
 impl Needed {
-    /// Waits until the threads for reads see the state.
+    /// Waits until the target's index is committed in the machine's database, so that the read threads see it. If the
+    /// time runs out, a read that may be stale continues, and any other is refused.
     async fn until_visible(self, group: &GroupState) -> Result<(), Refusal> {
         if group.until_visible(self.index, self.until).await || self.may_be_stale {
             return Ok(());
@@ -150,6 +158,22 @@ impl Needed {
     }
 }
 
+/// A call of a module's read method, with the consistency that it asks for.
+pub struct ModuleRead {
+    /// The method's full name.
+    pub method: String,
+    /// The encoded request.
+    pub payload: Bytes,
+    /// Who makes the call.
+    pub caller: Option<Caller>,
+    /// The epoch of the name by which the machine was found. It is used only if another host answers the read.
+    pub epoch: u64,
+    /// How current the state must be.
+    pub consistency: Consistency,
+    /// For [`Consistency::AtLeast`]: the index that the read must see.
+    pub min_index: Index,
+}
+
 /// Answers the reads of one machine. Cheap to clone.
 #[derive(Clone)]
 pub struct Reads {
@@ -161,7 +185,7 @@ pub struct Reads {
 }
 
 impl Reads {
-    /// Creates the reads of `machine`.
+    /// Creates the router for the reads of `machine`.
     pub fn new(
         host: Arc<HostState>,
         group: Arc<GroupState>,
@@ -173,19 +197,13 @@ impl Reads {
     }
 
     /// Runs one read with the given consistency. Returns the log index at which it was read, and the answer. A host
-    /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits for a
-    /// change of the engine, another host answers, and checks the `epoch` of the machine's name.
-    pub async fn read(
-        &self,
-        Call { method, payload }: Call,
-        (caller, epoch): (Option<Caller>, u64),
-        consistency: Consistency,
-        min_index: Index,
-        deadline: Instant,
-    ) -> Result<(Index, Bytes), Refusal> {
+    /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits
+    /// for a change of the engine, or this host's disk has stalled, another host answers.
+    pub async fn read(&self, request: ModuleRead, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+        let ModuleRead { method, payload, caller, epoch, consistency, min_index } = request;
         if self.group.status.waits_for().is_some() || remote_reads::is_left_behind(&self.host, &self.group) {
             let consistency = consistency.into();
-            let asked = ReadRequest {
+            let remote_request = ReadRequest {
                 group: self.group.id,
                 method,
                 payload,
@@ -195,23 +213,24 @@ impl Reads {
                 caller,
                 epoch,
             };
-            return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
+            return Box::pin(remote_reads::read(&self.host, &self.group, remote_request, deadline)).await;
         }
         let machine = self.machine.clone();
         let read = Arc::new(Read { method, payload, caller });
         let answer = async {
-            let needed = self.needed(consistency, min_index, deadline).await?;
+            let target = self.needed(consistency, min_index, deadline).await?;
             let may_be_short = machine.may_be_short(&read);
-            let is_ahead = || needed.index > self.group.applied_index();
+            let needs_uncommitted_entries = || target.index > self.group.applied_index();
             if may_be_short
-                && is_ahead()
-                && let Ok(Some(answer)) = timeout_at(needed.until.into(), self.offer(&read, needed.index)).await
+                && needs_uncommitted_entries()
+                && let Ok(Some(answer)) = timeout_at(target.until.into(), self.offer(&read, target.index)).await
             {
                 return Ok(answer);
             }
-            // Waiting has the next batch committed too, which a short read does not need.
-            if !may_be_short || is_ahead() {
-                needed.until_visible(&self.group).await?;
+            // `until_visible` also makes the machine commit its next batch at once, in expectation of the next read.
+            // Reads that may be short do not need that, so they call it only if they must.
+            if !may_be_short || needs_uncommitted_entries() {
+                target.until_visible(&self.group).await?;
             }
             let name = read.method.clone();
             let read = read.clone();
@@ -220,8 +239,8 @@ impl Reads {
             self.run_here(name, Box::new(query), deadline).await
         };
         let (index, outcome) = self.while_serving(pin!(answer)).await?;
-        let failed = |rejection: &_| outcomes::read_failed(self.group.id, index, &read.method, rejection);
-        outcome.inspect_err(failed).map(|reply| (index, reply)).map_err(Refusal::rejected)
+        let record_failure = |rejection: &_| outcomes::read_failed(self.group.id, index, &read.method, rejection);
+        outcome.inspect_err(record_failure).map(|reply| (index, reply)).map_err(Refusal::rejected)
     }
 
     /// Like [`Self::read`], for a read that is not a call of the module. `name` is for this host's log.
@@ -263,6 +282,8 @@ impl Reads {
     async fn needed(&self, consistency: Consistency, min_index: Index, deadline: Instant) -> Result<Needed, Refusal> {
         match consistency {
             Consistency::Unspecified | Consistency::Local => {
+                // A local read should see the writes that this host has answered. It waits a little for their commit,
+                // and then uses the older state, so that a long write does not hold it up.
                 self.group.until_first_state(deadline).await?;
                 let now = Instant::now();
                 let until = now + REFRESH_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
@@ -273,14 +294,15 @@ impl Reads {
             }
             Consistency::AtLeast => Ok(Needed { index: min_index, until: deadline, may_be_stale: false }),
             Consistency::Linearizable => {
-                let needed = confirm(&self.host, &self.group, &self.node, deadline).await?;
+                let target = confirm(&self.host, &self.group, &self.node, deadline).await?;
                 self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
-                Ok(needed)
+                Ok(target)
             }
         }
     }
 
-    /// Offers a read to the machine's task when that has applied `index`. Returns `None` if it is declined.
+    /// Waits until the machine has applied `index`, and asks its task to run the read in the open transaction. Returns
+    /// `None` if the task declines, as when the read turns out not to be short.
     async fn offer(&self, read: &Arc<Read>, index: Index) -> Option<(Index, Outcome)> {
         self.group.ahead.until_applied(index).await;
         let (answer, answered) = oneshot::channel();
@@ -291,40 +313,54 @@ impl Reads {
         Some(answer)
     }
 
-    /// Runs a read on a thread of the pool, and waits for its answer.
+    /// Queues a read for the read threads, and waits for its answer. Returning, or dropping the future, cancels the
+    /// read.
     async fn run_here<T: Send + 'static>(
         &self,
         name: String,
         query: Query<T>,
         deadline: Instant,
     ) -> Result<(Index, T), Refusal> {
-        let place = self.threads.places.clone().try_acquire_owned().map_err(|_| overloaded(&self.host))?;
+        let queue_slot = self.threads.places.clone().try_acquire_owned().map_err(|_| overloaded(&self.host))?;
         let (answer, mut receiver) = oneshot::channel();
-        let waiting = Mutex::new(Some((Job { name, query, answer }, place)));
-        let ticket = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
+        let waiting = Mutex::new(Some((Job { name, query, answer }, queue_slot)));
+        let pending = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
         let group = self.group.clone();
-        let asked = CancelOnDrop(ticket.clone());
+        let cancel_guard = CancelOnDrop(pending.clone());
         self.threads.jobs.push(Box::new(move || {
-            let job = ticket.waiting.lock().take().map(|(job, _place)| job);
+            let job = pending.waiting.lock().take().map(|(job, _place)| job);
             let now = Instant::now();
-            let Some(job) = job.filter(|_| now < deadline) else { return };
-            let _ = ticket.begun.set(now);
-            if let Some(fault) = job.run(&group, &ticket.cancellation) {
+            let Some(job) = job else { return };
+            if now >= deadline {
+                return;
+            }
+            let _ = pending.begun.set(now);
+            if let Some(fault) = job.run(&group, &pending.cancellation) {
                 group.report_damage(&fault);
             }
         }));
         let settings = &self.host.settings;
+        // `machine.query_time_max` counts from when a thread starts the read, and nothing signals that moment. So this
+        // waits as if the read started now, and computes the limit again whenever the wait ends.
         loop {
             let now = Instant::now();
-            let begun = asked.0.begun.get().copied();
-            let end = end_of(begun.unwrap_or(now), deadline, settings);
+            let started_at = cancel_guard.0.begun.get().copied();
+            let end = end_of(started_at.unwrap_or(now), deadline, settings);
             if end <= now {
-                return Err(out_of_time(begun.is_some(), end < deadline, settings));
+                let limit = if started_at.is_none() {
+                    TimeLimit::DeadlineInQueue
+                } else if end < deadline {
+                    TimeLimit::QueryTimeMax
+                } else {
+                    TimeLimit::DeadlineWhileRunning
+                };
+                return Err(timeout_refusal(limit, settings));
             }
             match timeout_at(end.into(), &mut receiver).await {
                 Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
                 Ok(Err(_)) if Instant::now() < deadline => return Err(stopping()),
-                // A thread skips a read whose deadline has passed. Or the read has begun since the check above.
+                // The wait has ended, or a thread has skipped the read because its deadline had passed. The next round
+                // refuses the read, unless it started later than assumed and has time left.
                 _ => {}
             }
         }
@@ -345,7 +381,8 @@ pub async fn until_linearizable(
     confirm(host, group, node, deadline).await?.until_visible(group).await
 }
 
-/// Has the node confirm an applied index that includes every write that was acknowledged before this call.
+/// Gets a read index from the node: an applied index that includes every write that was acknowledged before this call.
+/// Asks again while no leader is known.
 async fn confirm(
     host: &HostState,
     group: &GroupState,
@@ -354,9 +391,9 @@ async fn confirm(
 ) -> Result<Needed, Refusal> {
     let mut leadership = group.watch_leadership();
     loop {
-        let now = *leadership.borrow_and_update();
+        let current = *leadership.borrow_and_update();
         if deadline <= Instant::now() {
-            return Err(not_confirmed(host, group, now));
+            return Err(not_confirmed(host, group, current));
         }
         let answer = match node.read(deadline) {
             Ok(receiver) => timeout_at(deadline.into(), receiver).await,
@@ -369,7 +406,7 @@ async fn confirm(
             }
             Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
             Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
-                let pause = deadline.min(Instant::now() + PAUSE);
+                let pause = deadline.min(Instant::now() + RETRY_PAUSE);
                 let _ = timeout_at(pause.into(), leadership.changed()).await;
             }
             Ok(Err(_)) => return Err(stopping()),
@@ -378,8 +415,8 @@ async fn confirm(
     }
 }
 
-/// The refusal of a linearizable read that the node has not confirmed in time. The node also waits until this replica has applied
-/// the confirmed index, so a replica that is behind must not blame the majority.
+/// The refusal of a linearizable read that the node has not confirmed in time. The node also waits until this replica
+/// has applied the confirmed index, so a replica that is behind must not blame the majority.
 fn not_confirmed(host: &HostState, group: &GroupState, leadership: Leadership) -> Refusal {
     let refusal = if leadership.leader == 0 {
         let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
@@ -400,30 +437,40 @@ fn not_confirmed(host: &HostState, group: &GroupState, leadership: Leadership) -
     refusal.with_leader(&host.client_address(leadership.leader))
 }
 
-/// The time at which a read that a thread began at `begun` must end.
-fn end_of(begun: Instant, deadline: Instant, settings: &Settings) -> Instant {
+/// The time at which a read must end: at its deadline, or `machine.query_time_max` after a thread started it.
+fn end_of(started_at: Instant, deadline: Instant, settings: &Settings) -> Instant {
     let time_max = settings.machine.query_time_max;
-    let own = if time_max.is_zero() { None } else { begun.checked_add(time_max) };
-    own.map_or(deadline, |own| own.min(deadline))
+    let host_limit = if time_max.is_zero() { None } else { started_at.checked_add(time_max) };
+    host_limit.map_or(deadline, |host_limit| host_limit.min(deadline))
 }
 
-/// The refusal of a read that ran out of time: before it had begun, at its deadline, or at this host's time limit
-/// (`overran`).
-fn out_of_time(begun: bool, overran: bool, settings: &Settings) -> Refusal {
+/// The limit that has ended a read.
+#[derive(Clone, Copy)]
+enum TimeLimit {
+    /// The read ran for `machine.query_time_max`.
+    QueryTimeMax,
+    /// The call's deadline passed while the read ran.
+    DeadlineWhileRunning,
+    /// The call's deadline passed before a thread took the read.
+    DeadlineInQueue,
+}
+
+/// The refusal of a read that ran out of time.
+fn timeout_refusal(limit: TimeLimit, settings: &Settings) -> Refusal {
     let requests = &settings.requests;
     let machine = &settings.machine;
-    let message = match (begun, overran) {
-        (true, true) => format!(
+    let message = match limit {
+        TimeLimit::QueryTimeMax => format!(
             "the read was canceled after {}, the time limit of this host (machine.query_time_max): have the method \
              read less at once (an index, a page), or raise machine.query_time_max here",
             format_duration(machine.query_time_max)
         ),
-        (true, false) => format!(
+        TimeLimit::DeadlineWhileRunning => format!(
             "the deadline passed during the read, which was canceled: have the method read less at once (an index, a page), or \
              give the call a longer deadline (at most requests.timeout_max, {})",
             format_duration(requests.timeout_max)
         ),
-        (false, _) => format!(
+        TimeLimit::DeadlineInQueue => format!(
             "the deadline passed before a thread was free for the read: this host runs {} at a time \
              (machine.query_threads); ask another host, or give the call a longer deadline",
             machine.query_threads
@@ -441,8 +488,8 @@ fn stopping() -> Refusal {
     Refusal::new(Cause::Stopping, "this host is stopping: ask another host")
 }
 
-/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
-/// that does nothing else must have its turn (`Bounds::begin_inspection`).
+/// Reads a machine's database on the calling I/O thread. Another thread takes over this one's tasks meanwhile, which
+/// include Raft's. An API method that does nothing else must first be admitted by `Bounds::begin_inspection`.
 pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
     tokio::task::block_in_place(read).map_err(Refusal::unread)
 }

@@ -34,15 +34,16 @@ pub fn is_left_behind(host: &HostState, group: &GroupState) -> bool {
 pub async fn read(
     host: &HostState,
     group: &GroupState,
-    asked: ReadRequest,
+    request: ReadRequest,
     deadline: Instant,
 ) -> Result<(Index, Bytes), Refusal> {
     loop {
         let mut others = host.peer_ids();
         others.retain(|id| !host.is_stalled(*id));
+        // `false` sorts first, so the leader is asked first.
         others.sort_by_key(|id| *id != group.leader());
         for id in others {
-            if let Some(answer) = ask(host, id, asked.clone(), deadline).await {
+            if let Some(answer) = ask(host, id, request.clone(), deadline).await {
                 return answer;
             }
         }
@@ -62,18 +63,18 @@ pub async fn read(
 async fn ask(
     host: &HostState,
     id: NodeId,
-    mut asked: ReadRequest,
+    mut request: ReadRequest,
     deadline: Instant,
 ) -> Option<Result<(Index, Bytes), Refusal>> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    asked.timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-    match Call::to(host, id).within(left).read(asked).await {
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    request.timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    match Call::to(host, id).within(timeout).read(request).await {
         Ok(ReadReply { index, payload }) => Some(Ok((index, payload))),
         Err(Failure::Unknown | Failure::TimedOut) => None,
         Err(Failure::Status(status)) => {
             let refusal = refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status))?;
-            let may_pass = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
-            (!may_pass).then_some(Err(refusal))
+            let another_host_may_answer = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
+            if another_host_may_answer { None } else { Some(Err(refusal)) }
         }
     }
 }

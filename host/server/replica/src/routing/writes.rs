@@ -1,6 +1,10 @@
-//! The life of a write on the host that received it: proposed there if the host leads, otherwise forwarded to the
-//! leader, and delayed while no leader is known. Owns the decision which writes may be retried without being applied
-//! twice.
+//! The path of a write on the host that received it. [`Writes::submit`] proposes the write if this host leads, forwards
+//! it to the leader otherwise, and waits while no leader is known.
+//!
+//! Owns the decision which writes may be retried. An attempt that certainly was not applied can always be repeated. One
+//! whose outcome is unknown can be repeated only if the write has a *session* (a client id and a request id), by which
+//! the machine recognizes a duplicate. The machine forgets a session after some number of entries, so each attempt
+//! carries an `expires_index`, from which on the leader refuses to propose it.
 
 use std::{
     sync::Arc,
@@ -12,7 +16,7 @@ use prost::Message as _;
 use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP};
 use telegraft_machine::engine_name;
 use telegraft_node::{Input, WriteOutcome};
-use telegraft_ports::Cause as Rejected;
+use telegraft_ports::Cause as RejectionCause;
 use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
@@ -38,19 +42,19 @@ use crate::{
     records::entries,
 };
 
-/// Number of entries after which a write with a session expires: half of those for which the machine remembers it. The
-/// other half is the margin for the leader's inbox.
+/// Number of entries after which a write with a session expires: half of those for which the machine remembers a
+/// session. The other half is a margin for the writes that wait in the leader's inbox, and enter the log first.
 const EXPIRY_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
 /// How long a write waits for a leader with a halted machine to transfer leadership, in election timeouts. Then the
 /// write is refused.
-const HALTED_PATIENCE_TIMEOUTS: u32 = 4;
-/// How long to wait for the writes under way before a change of the engine. Other writes would wait for them anyway.
-const GATE_PATIENCE: Duration = Duration::from_secs(10);
+const HALTED_LEADER_WAIT_ELECTIONS: u32 = 4;
+/// How long a change of the engine waits for the writes in flight. Other writes would wait for those anyway.
+const GATE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before a write is retried while the leader stays the same.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Interval at which a write that is under way looks whether the disk has stalled.
-const STALL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a write in flight checks whether this host's disk has stalled.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Submits writes to one group. Cheap to clone.
 #[derive(Clone)]
@@ -69,86 +73,98 @@ enum Attempt {
     Answered(Result<(Index, Bytes), Refusal>),
     /// The write was not applied, and can be retried.
     NotApplied,
-    /// The write was not applied, because the leader's machine has halted, its clock is off, or replicas differ. This may be
-    /// resolved soon: by another leader, or by the missing digests.
+    /// The write was not applied, because the leader's machine has halted, its clock is off, or replicas differ. This
+    /// may be resolved soon: by another leader, or by the missing digests.
     Halted(Refusal),
     /// The write may have been applied. Only a write with a session can be retried.
     Unknown(Refusal),
 }
 
 impl Attempt {
-    /// Classifies a refusal.
+    /// Classifies the refusal with which the leader has answered a forwarded write.
     fn refused(refusal: Refusal) -> Self {
         match (&refusal.cause, refusal.applied) {
             (Cause::Halted | Cause::Unsettled | Cause::ClockOff, Applied::No) => Self::Halted(refusal),
+            // The leader's machine halted after the write was proposed. The other replicas may still apply it.
             (Cause::Halted, _) => Self::Unknown(refusal),
             _ => Self::Answered(Err(refusal)),
         }
     }
 }
 
-/// All attempts of one write so far.
+/// What a write's retry loop remembers between its attempts.
 struct Attempts {
+    /// Whether the write has a client id, so that the machine recognizes a duplicate.
     has_session: bool,
-    /// Whether an earlier attempt may have applied the write; never `Yes`.
+    /// `Unknown` if an earlier attempt may have applied the write, and otherwise `No`.
     perhaps_applied: Applied,
     /// The client's `expires_index`; 0 if it has set none.
     clients_expiry: Index,
-    /// An index that was committed before any attempt that may have been applied.
+    /// An index that was committed before any attempt that may have been applied. Such an attempt can only be at a
+    /// later index, so counting the expiry from here is safe.
     committed_before: Index,
-    /// How long to wait for a leader with a halted machine to transfer leadership.
+    /// Until when a write waits for a leader that cannot take it, such as one with a halted machine, to be replaced.
     halted_patience: Instant,
 }
 
 impl Attempts {
-    /// The `expires_index` of the next attempt. The leader enforces it: this host may be cut off, and any attempt may be
-    /// delayed on its way, while the machine forgets the session.
+    /// The `expires_index` of the next attempt; 0 for none. With a session, it is the earlier of the client's expiry
+    /// and this host's. The leader enforces it, because this host cannot: it may be cut off, and an attempt may be
+    /// delayed on its way until the machine has forgotten the session.
     fn expires_index(&self) -> Index {
-        let own = self.committed_before.saturating_add(Simulated::at_start().expiry_entries.unwrap_or(EXPIRY_ENTRIES));
-        match (self.has_session, self.clients_expiry) {
-            (false, clients) => clients,
-            (true, 0) => own,
-            (true, clients) => clients.min(own),
+        let expiry_entries = Simulated::at_start().expiry_entries.unwrap_or(EXPIRY_ENTRIES);
+        let host_expiry = self.committed_before.saturating_add(expiry_entries);
+        if !self.has_session {
+            self.clients_expiry
+        } else if self.clients_expiry == 0 {
+            host_expiry
+        } else {
+            self.clients_expiry.min(host_expiry)
         }
     }
 
-    /// Whether a refusal is for the expiry that this host has chosen.
+    /// Whether the leader has refused the write because of the expiry that this host chose, and not the client.
     fn is_own_expiry(&self, refusal: &Refusal) -> bool {
         refusal.cause == Cause::WriteExpired && self.expires_index() != self.clients_expiry
     }
 
-    /// Takes the newest attempt into account. Returns `None` if the write should be retried.
+    /// Records the newest attempt. Returns the answer for the client, or `None` if the write should be retried.
+    ///
+    /// Once an attempt's outcome was unknown, every later refusal says that the write may have been applied, even if
+    /// the refused attempt itself was not.
     fn judge(&mut self, attempt: Attempt, deadline: Instant) -> Option<Result<(Index, Bytes), Refusal>> {
-        let in_doubt = self.perhaps_applied == Applied::Unknown;
+        let may_be_applied = self.perhaps_applied == Applied::Unknown;
         match attempt {
-            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) && in_doubt => {
+            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) && may_be_applied => {
                 let message = "the leader's answer was lost, and so many entries have followed that a retry could apply the \
                                write twice: read the state to find out whether it was applied";
                 Some(Err(Refusal { message: message.to_owned(), ..refusal }.in_doubt()))
             }
-            // This host was behind. Nothing is applied, so the write may expire later.
+            // This host chose the expiry from an outdated commit index. No attempt has been applied, so it is safe to
+            // count from the leader's commit index, which the refusal carries, and to try again.
             Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) => {
-                let committed = refusal.metadata.get(INDEX_KEY).and_then(|index| index.parse().ok());
-                self.committed_before = self.committed_before.max(committed.unwrap_or_default());
+                let leader_commit = refusal.metadata.get(INDEX_KEY).and_then(|index| index.parse().ok());
+                self.committed_before = self.committed_before.max(leader_commit.unwrap_or_default());
                 None
             }
-            Attempt::Answered(answer) if in_doubt => Some(answer.map_err(Refusal::in_doubt)),
+            Attempt::Answered(answer) if may_be_applied => Some(answer.map_err(Refusal::in_doubt)),
             Attempt::Answered(answer) => Some(answer),
             Attempt::Halted(refusal) if self.halted_patience.min(deadline) <= Instant::now() => {
-                Some(Err(if in_doubt { refusal.in_doubt() } else { refusal }))
+                Some(Err(if may_be_applied { refusal.in_doubt() } else { refusal }))
             }
             Attempt::NotApplied | Attempt::Halted(_) => None,
             Attempt::Unknown(_) if self.has_session => {
                 self.perhaps_applied = Applied::Unknown;
                 None
             }
+            // Without a session, a retry could apply the write twice.
             Attempt::Unknown(refusal) => Some(Err(refusal)),
         }
     }
 }
 
 impl Writes {
-    /// Creates the writes of `group`. The first part of this file explains them.
+    /// Creates the router for the writes of `group`.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, forward: Forward) -> Self {
         Self { origin: host.origin_number(group.id), host, group, node, forward }
     }
@@ -158,56 +174,60 @@ impl Writes {
         deadline(&self.host.settings, timeout)
     }
 
-    /// Gets a write applied, whichever host leads. Returns its log index and the machine's answer.
+    /// Gets a write applied, whichever host leads, and retries until the deadline while that is safe. Returns its log
+    /// index and the machine's reply.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the client.
     pub async fn submit(&self, mut command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
-        let mut attempts = Attempts {
+        let mut retry_state = Attempts {
             has_session: !command.client_id.is_empty(),
             perhaps_applied: Applied::No,
             clients_expiry: command.expires_index,
             committed_before: self.group.positions.commit.get(),
-            halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_PATIENCE_TIMEOUTS,
+            halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_LEADER_WAIT_ELECTIONS,
         };
-        let mut leadership = self.group.watch_leadership();
+        let mut leadership_changes = self.group.watch_leadership();
         loop {
+            // A replica whose log has forked takes no part in consensus, so it cannot know who leads.
             if self.group.status.has_forked()
                 && let Some(why) = self.group.status.halted()
             {
-                return Err(Refusal::halted(&why).with_applied(attempts.perhaps_applied));
+                return Err(Refusal::halted(&why).with_applied(retry_state.perhaps_applied));
             }
-            let now = *leadership.borrow_and_update();
+            let current = *leadership_changes.borrow_and_update();
             if deadline <= Instant::now() {
                 let refusal = match self.group.status.now() {
                     ReplicaStatus::Waits(_, why) => self.led(Refusal::halted(&why)),
-                    _ => self.leader_out_of_reach(now),
+                    _ => self.leader_out_of_reach(current),
                 };
-                return Err(refusal.with_applied(attempts.perhaps_applied));
+                return Err(refusal.with_applied(retry_state.perhaps_applied));
             }
-            command.expires_index = attempts.expires_index();
-            let attempt = match now {
+            command.expires_index = retry_state.expires_index();
+            let attempt = match current {
                 Leadership { role: Role::Leader, .. } => self.propose(command.clone(), deadline).await,
                 Leadership { leader: 0, .. } => Attempt::NotApplied,
                 Leadership { leader, .. } => {
-                    let call = self.call_leader(leader, &command, deadline, attempts.has_session);
+                    let call = self.call_leader(leader, &command, deadline, retry_state.has_session);
                     let forwarded =
                         if self.node.is_quiescent() { Box::pin(self.waking(leader, call)).await } else { call.await };
                     self.attempted(forwarded)
                 }
             };
-            if let Some(answer) = attempts.judge(attempt, deadline) {
+            if let Some(answer) = retry_state.judge(attempt, deadline) {
                 return answer;
             }
             // Retry when the leader changes, or after a pause, because forwarding may fail without a change of leader.
-            let pause = Instant::now() + PAUSE;
-            let wait = if now.leader == 0 { deadline } else { pause.min(deadline) };
-            let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
+            let pause_end = Instant::now() + RETRY_PAUSE;
+            let retry_at = if current.leader == 0 { deadline } else { pause_end.min(deadline) };
+            let _ = tokio::time::timeout_at(retry_at.into(), leadership_changes.changed()).await;
         }
     }
 
-    /// Gets a write applied if this host leads. Returns `None` if it does not. For writes that other hosts forward.
+    /// Makes one attempt to get a write applied on this host, and never forwards it. For writes that other hosts have
+    /// forwarded here. Returns `None` if the write was not applied and can be sent again, as when this host does not
+    /// lead.
     pub async fn submit_here(&self, command: Command, deadline: Instant) -> Option<Result<(Index, Bytes), Refusal>> {
         if !self.group.leads() {
             return None;
@@ -219,8 +239,8 @@ impl Writes {
         }
     }
 
-    /// Proposes a write on this host, and waits for the outcome. A host with a halted machine proposes nothing, because
-    /// it would not learn the outcome.
+    /// Checks that this leader may take a write, proposes it, and waits for the outcome. A host with a halted machine
+    /// proposes nothing, because it would not learn the outcome.
     async fn propose(&self, command: Command, deadline: Instant) -> Attempt {
         let unsettled = match self.group.status.now() {
             ReplicaStatus::Runs => None,
@@ -231,9 +251,12 @@ impl Writes {
             // Another host leads as soon as one has the machine's engine.
             ReplicaStatus::Waits(..) => return Attempt::NotApplied,
         };
-        let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
-        // Only entries that change data are refused: the hosts' own reports resolve the difference.
-        if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_of_data)) {
+        // The gate is closed while the engine changes. The guard is held until the write is answered.
+        let Some(_gate_guard) = self.group.gate.enter() else { return Attempt::NotApplied };
+        // Only entries that change data are refused: the hosts' own reports must get through to resolve the difference.
+        if let Some(why) = unsettled
+            && command.body.as_ref().is_some_and(Body::is_of_data)
+        {
             return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why.to_string())));
         }
         if let Some(why) = condition::lacks_space(&self.host, || self.group.members())
@@ -242,7 +265,8 @@ impl Writes {
             return Attempt::Answered(Err(self.led(Refusal::new(Cause::DiskFull, why))));
         }
         let now_us = self.host.clock.now_us();
-        // The directory does not use the time.
+        // A machine's time never decreases, so a clock that is far ahead must not stamp an entry. The directory does
+        // not use the time.
         if self.group.id != DIRECTORY_GROUP
             && let Some(why) = condition::clock_off(&self.host, now_us)
         {
@@ -251,38 +275,28 @@ impl Writes {
         self.propose_now(command, now_us, deadline).await
     }
 
-    /// Moves the machine to another engine, if this host leads. The machine here may halt at that entry, so writes are held
-    /// back until all earlier ones are answered. Returns whether the entry was proposed.
+    /// Moves the machine to another engine, if this host leads. The machine here may halt at that entry, so writes are
+    /// held back until all earlier ones are answered. Returns whether the entry was applied, or may have been.
     pub async fn set_engine(&self, engine: &str) -> bool {
         let now_us = self.host.clock.now_us();
         if condition::clock_off(&self.host, now_us).is_some() {
             return false;
         }
-        let Some(_closed) = self.group.gate.close(GATE_PATIENCE).await else { return false };
+        let Some(_closed) = self.group.gate.close(GATE_CLOSE_TIMEOUT).await else { return false };
         let command =
             Command { body: Some(Body::SetEngine(SetEngine { engine: engine.to_owned() })), ..Command::default() };
         let attempt = self.propose_now(command, now_us, self.deadline(None)).await;
         matches!(attempt, Attempt::Answered(Ok(_)) | Attempt::Unknown(_))
     }
 
+    /// Completes a command with what only the leader may decide, hands it to the node, and waits for the outcome.
     async fn propose_now(&self, mut command: Command, now_us: u64, deadline: Instant) -> Attempt {
+        // The expiry is only for the leader, and is not stored in the log.
         if let Err(refusal) = self.check_not_expired(std::mem::take(&mut command.expires_index)) {
             return Attempt::Answered(Err(refusal));
         }
         stamp(&mut command, now_us);
-        let has_origin = self.group.id != DIRECTORY_GROUP
-            && command.body.as_ref().is_some_and(Body::needs_origin)
-            && self.host.directory.current().supports(ClusterFeature::Calls);
-        command.origin = if has_origin { self.origin } else { 0 };
-        if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
-            &mut command.body
-        {
-            // Both begin at the same feature level.
-            *limits_grow = has_origin;
-        }
-        if let Some(Body::Rollback(rollback)) = &mut command.body {
-            rollback.compares = self.host.directory.current().supports(ClusterFeature::ComparingRollback);
-        }
+        self.enable_cluster_features(&mut command);
         let data = Bytes::from(command.encode_to_vec());
         let span = Span::here("propose");
         entries::proposed(&data, &span, || {
@@ -298,6 +312,7 @@ impl Writes {
         let answer = tokio::select! {
             biased;
             answer = self.unless_left_behind(receiver, deadline) => answer,
+            // A machine that has halted reports no outcome, but the other replicas may still apply the entry.
             why = self.group.status.until_stuck() => {
                 return Attempt::Unknown(self.led(Refusal::halted(&why)).with_applied(Applied::Unknown));
             }
@@ -308,23 +323,45 @@ impl Writes {
         match answer {
             Ok(Ok(Answer::Outcome(outcome))) => self.outcome(outcome),
             Ok(Ok(Answer::Expired)) => Attempt::Answered(Err(self.deadline_passed(false))),
+            // The node has stopped, and dropped the answer's sender.
             Ok(Err(_)) => Attempt::Answered(Err(self.stopping().with_applied(Applied::Unknown))),
             Err(attempt) => attempt,
         }
     }
 
-    /// Waits for the `answer` to a proposal. A host whose disk has stalled would never learn it, so it gives up when another one leads.
+    /// Sets the fields of a command that may be used only when all hosts know them. A replica halts at an entry with a
+    /// field that it does not know.
+    fn enable_cluster_features(&self, command: &mut Command) {
+        let has_origin = self.group.id != DIRECTORY_GROUP
+            && command.body.as_ref().is_some_and(Body::needs_origin)
+            && self.host.directory.current().supports(ClusterFeature::Calls);
+        command.origin = if has_origin { self.origin } else { 0 };
+        if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
+            &mut command.body
+        {
+            // `limits_grow` and `origin` begin at the same feature level.
+            *limits_grow = has_origin;
+        }
+        if let Some(Body::Rollback(rollback)) = &mut command.body {
+            rollback.compares = self.host.directory.current().supports(ClusterFeature::ComparingRollback);
+        }
+    }
+
+    /// Waits for the node's `answer` to a proposal. Gives up at the deadline, or earlier if this host's disk has
+    /// stalled and another host has taken over: a host that cannot append to its log would never learn the outcome.
+    /// The error is the outcome of the attempt in those two cases.
     async fn unless_left_behind<T>(
         &self,
         mut answer: impl Future<Output = T> + Unpin,
         deadline: Instant,
     ) -> Result<T, Attempt> {
+        let another_host_leads = || ![0, self.host.id()].contains(&self.group.leader());
         loop {
-            let end = deadline.min(Instant::now() + STALL_INTERVAL);
-            match tokio::time::timeout_at(end.into(), &mut answer).await {
+            let check_at = deadline.min(Instant::now() + STALL_CHECK_INTERVAL);
+            match tokio::time::timeout_at(check_at.into(), &mut answer).await {
                 Ok(answer) => return Ok(answer),
-                Err(_) if end == deadline => return Err(Attempt::Answered(Err(self.deadline_passed(true)))),
-                Err(_) if self.host.delays.is_stalled() && ![0, self.host.id()].contains(&self.group.leader()) => {
+                Err(_) if check_at == deadline => return Err(Attempt::Answered(Err(self.deadline_passed(true)))),
+                Err(_) if self.host.delays.is_stalled() && another_host_leads() => {
                     let message = "the leader's disk stalled while the write was under way, and another host leads now: the write may have been applied";
                     let refusal = self.led(Refusal::new(Cause::LeaderChanged, message));
                     return Err(Attempt::Unknown(refusal.with_applied(Applied::Unknown)));
@@ -350,12 +387,13 @@ impl Writes {
     /// Converts the node's outcome of a write.
     fn outcome(&self, outcome: WriteOutcome) -> Attempt {
         match outcome {
-            WriteOutcome::Applied { outcome: Err(rejection), .. } if rejection.cause == Rejected::Sealed => {
+            WriteOutcome::Applied { outcome: Err(rejection), .. } if rejection.cause == RejectionCause::Sealed => {
                 Attempt::Answered(Err(Refusal::sealed()))
             }
             WriteOutcome::Applied { index, outcome } => {
                 Attempt::Answered(outcome.map(|reply| (index, reply)).map_err(|rejection| {
-                    // The client's next read must see what made the machine reject the write, or what the write has done.
+                    // The refusal carries the index, so that the client's next read can see what made the machine
+                    // reject the write, or what the write has done.
                     let mut refusal = Refusal::rejected(rejection);
                     refusal.metadata.insert(INDEX_KEY.to_owned(), index.to_string());
                     refusal
@@ -375,8 +413,8 @@ impl Writes {
         }
     }
 
-    /// Forwards a write to the leader. A write with a session does not wait for a leader that has lost its role,
-    /// because it can be retried.
+    /// Forwards a write to the leader, and waits for the answer. A write with a session stops waiting as soon as
+    /// another leader is known, because it can safely be sent again. One without a session can only wait.
     async fn call_leader(&self, leader: NodeId, command: &Command, deadline: Instant, has_session: bool) -> Forwarded {
         let call = self.forward.call(self.group.id, leader, command, deadline);
         if !has_session {
@@ -390,16 +428,17 @@ impl Writes {
         }
     }
 
-    /// Waits for a write that a quiescent node has forwarded. If that fails or gets no answer, wakes the node, so that it notices
-    /// the loss of its leader before the idle ones do.
+    /// Waits for a write that was forwarded while the group is quiescent. A quiescent node gets no ticks, so it would
+    /// not notice by itself that its leader is gone. If the leader has not answered within an election timeout, this
+    /// wakes the node, so that a group with a waiting write elects a leader before the idle groups do.
     async fn waking(&self, leader: NodeId, call: impl Future<Output = Forwarded>) -> Forwarded {
         let mut call = std::pin::pin!(call);
-        let early = tokio::time::timeout(self.host.settings.raft.election_min, &mut call).await;
-        if self.node.is_quiescent() && !matches!(early, Ok(Forwarded::Answered(_))) {
+        let early_result = tokio::time::timeout(self.host.settings.raft.election_min, &mut call).await;
+        if self.node.is_quiescent() && !matches!(early_result, Ok(Forwarded::Answered(_))) {
             // A node that has stopped does not need it.
             let _ = self.node.peer(Input::Unreachable(leader)).await;
         }
-        match early {
+        match early_result {
             Ok(forwarded) => forwarded,
             Err(_) => call.await,
         }
@@ -423,6 +462,8 @@ impl Writes {
         }
     }
 
+    /// The refusal of a write whose deadline has passed. If it was `started` (proposed or sent to the leader), it may
+    /// still be applied.
     fn deadline_passed(&self, started: bool) -> Refusal {
         let (applied, message) = if started {
             (
@@ -435,6 +476,7 @@ impl Writes {
         self.led(Refusal::new(Cause::Deadline, message)).with_applied(applied)
     }
 
+    /// The refusal of a write that has reached no leader before its deadline.
     fn leader_out_of_reach(&self, leadership: Leadership) -> Refusal {
         self.led(if leadership.leader == 0 {
             Refusal::new(
@@ -462,8 +504,8 @@ impl Writes {
     }
 }
 
-/// Whether a command adds data: a write, an alarm, a result, a module, an activation (which may keep the state before it) or a
-/// machine. All others are accepted on hosts with full disks, since some of them free space.
+/// Whether a command adds data: a write, an alarm, a result, a module, an activation (which may keep the state before
+/// it) or a machine. All others are accepted on hosts with full disks, since some of them free space.
 fn takes_space(group: u64, command: &Command) -> bool {
     match &command.body {
         Some(Body::Call(call)) if group == DIRECTORY_GROUP => {
@@ -475,8 +517,8 @@ fn takes_space(group: u64, command: &Command) -> bool {
     }
 }
 
-/// Adds time and entropy to a command, and the engine on which a module is to run. Only the host that proposes the command
-/// does so; the log carries them to every replica.
+/// Adds time and entropy to a command, and the engine on which a module is to run. Only the host that proposes the
+/// command does so; the log carries them to every replica.
 fn stamp(command: &mut Command, now_us: u64) {
     if let Some(Body::Activate(Activate { engine, .. }) | Body::Rollback(Rollback { engine, .. })) = &mut command.body {
         // A host that forwards the command may have another engine. This one serves the machine.

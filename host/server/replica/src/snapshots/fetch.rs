@@ -1,7 +1,7 @@
 //! Fetches the snapshots that a leader announces. The leader's Raft message describes only the files, which come over a
-//! call of their own: so a large state delays neither heartbeats nor other groups. The node gets the message when all files
-//! have arrived and were checked. Until then it votes and answers as usual, and the leader announces a snapshot again from
-//! time to time.
+//! call of their own: so a large state delays neither heartbeats nor other groups. The node gets the message when all
+//! files have arrived and were checked. Until then it votes and answers as usual, and the leader announces a snapshot
+//! again from time to time.
 //!
 //! While a cluster moves to another engine, a host also fetches a state on its own account, with which its machine can
 //! continue (`machines::engines`).
@@ -34,13 +34,14 @@ use crate::{
     start::MACHINES_FOLDER,
 };
 
-/// Maximum number of snapshots that are fetched at once for new replicas, which may get them slowly, and for the others. The
-/// leaders of other groups announce theirs again. The directory does not count: machines wait for its modules.
+/// Maximum number of snapshots that are fetched at once. New replicas and existing ones each have this limit, because
+/// new ones may get their snapshots slowly. The leaders of other groups announce their snapshots again. The directory
+/// does not count, because machines wait for its modules.
 const FETCHES_MAX: usize = 2;
 /// How long to wait for the next part of a file.
 const PART_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to try to continue a file after its transfer was interrupted. The leader's next offer may be another snapshot,
-/// which would have to be fetched from its beginning.
+/// How often to try to continue a file after its transfer was interrupted. The leader's next offer may be another
+/// snapshot, which would have to be fetched from its beginning.
 const ATTEMPTS_MAX: u32 = 10;
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait until the node has taken note of a snapshot.
@@ -71,7 +72,7 @@ impl Drop for Running {
 }
 
 impl Fetches {
-    /// Creates it, with nothing to fetch. `accept` gets the complete files.
+    /// Creates the fetcher. `accept` gets the files of each snapshot that has arrived completely.
     pub fn new(host: Arc<HostState>, groups: Groups, accept: Arc<Accept>) -> Self {
         Self { host, groups, accept, running: Arc::default() }
     }
@@ -97,30 +98,30 @@ impl Fetches {
         });
     }
 
-    /// Fetches a snapshot from a host, and lets this host's machine continue from it although the log has all of its entries.
-    /// Does nothing while a snapshot is being fetched for this group, or too many are.
+    /// Fetches a snapshot from a host, and lets this host's machine continue from it although the log has all of its
+    /// entries. Does nothing while a snapshot is being fetched for this group, or too many are.
     ///
     /// # Errors
     ///
     /// If the files do not arrive, or are refused.
     pub async fn continue_from(&self, group: u64, from: NodeId, info: SnapshotInfo) -> anyhow::Result<()> {
-        let Some(running) = self.enter(group) else { return Ok(()) };
+        let Some(fetch_guard) = self.enter(group) else { return Ok(()) };
         let state = self.groups.get(group).context("the group has stopped")?.group().clone();
-        let entered = state.folder.enter()?;
+        let folder_guard = state.folder.enter()?;
         let folder = self.folder(group);
         let files = self.fetch_files(&state, from, &folder, &info).await?;
         self.accept(&state, &info, files).await?;
-        drop(entered);
+        drop(folder_guard);
         tracing::info!(group, index = info.index, from, "a state of this host's engine has arrived");
         let conf_state = conf_state::from_proto(info.conf_state.clone().unwrap_or_default());
         let meta = SnapshotMeta { conf_state, index: info.index, term: info.term };
         state.replacement.give(Snapshot { meta, data: in_files(&info) });
-        // Until then no other snapshot may take the place of the files.
+        // Keep the guard until the machine has restored the state, so that no other snapshot replaces its files.
         let runs = || self.groups.get(group).is_some_and(|node| Arc::ptr_eq(node.group(), &state));
         while state.applied_index() < info.index && !state.status.has_ended() && runs() {
             tokio::time::sleep(PASS_INTERVAL).await;
         }
-        drop(running);
+        drop(fetch_guard);
         Ok(())
     }
 
@@ -132,8 +133,10 @@ impl Fetches {
         group.folder.unless_closed(has_modules).await??;
         let accept = self.accept.clone();
         let id = group.id;
-        let sent = info.clone();
-        Ok(spawn_blocking(move || accept(id, &sent, &files)).await?.map_err(|fault| group.folder.explain(fault))?)
+        let info_for_thread = info.clone();
+        Ok(spawn_blocking(move || accept(id, &info_for_thread, &files))
+            .await?
+            .map_err(|fault| group.folder.explain(fault))?)
     }
 
     /// The snapshots of a group's machine.
@@ -142,49 +145,58 @@ impl Fetches {
         SnapshotFolder::of(&machines.join(group.to_string()))
     }
 
-    /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
+    /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many
+    /// are.
     pub(super) fn enter(&self, group: u64) -> Option<Running> {
         let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.get() == 0);
         let mut running = self.running.lock();
-        let alike = running.iter().filter(|(one, was_new)| **one != DIRECTORY_GROUP && **was_new == is_new).count();
-        if running.contains_key(&group) || group != DIRECTORY_GROUP && alike >= FETCHES_MAX {
+        let same_kind_count =
+            running.iter().filter(|(other, was_new)| **other != DIRECTORY_GROUP && **was_new == is_new).count();
+        let is_over_limit = group != DIRECTORY_GROUP && same_kind_count >= FETCHES_MAX;
+        if running.contains_key(&group) || is_over_limit {
             return None;
         }
         running.insert(group, is_new);
         Some(Running(self.running.clone(), group))
     }
 
+    /// Fetches the files of the snapshot that a leader's message announces, and then passes the message to the node.
     async fn fetch(&self, node: &NodeHandle, mut message: Message) -> anyhow::Result<()> {
         let state = node.group();
         let group = node.group().id;
         let Some(info) = message.snapshot.as_ref().and_then(|snapshot| files_of(&snapshot.data)) else {
+            // The directory's snapshot is in the message itself. Only its modules are files.
             self.fetch_modules_of(&message).await;
             return pass(node, message).await;
         };
-        // The node only confirms a snapshot that it does not need.
-        let has_it = || node.group().positions.commit.get() >= info.index;
-        if !has_it() {
-            let entered = state.folder.enter()?;
+        // If this replica has the snapshot's entries already, no files are needed: the node only acknowledges the
+        // message.
+        let has_entries = || node.group().positions.commit.get() >= info.index;
+        if !has_entries() {
+            let folder_guard = state.folder.enter()?;
             let folder = self.folder(group);
             let files = self.fetch_files(state, message.from, &folder, &info).await?;
-            if has_it() {
+            if has_entries() {
                 // Another leader's log has brought the machine up to date meanwhile.
                 block_in_place(|| folder.clear_incoming(&[]))?;
-                drop(entered);
+                drop(folder_guard);
                 return pass(node, message).await;
             }
             self.accept(state, &info, files).await?;
             tracing::info!(group, index = info.index, from = message.from, "a snapshot has arrived");
         }
-        // It is committed, so it is valid whoever leads now.
-        let now = node.group().leadership();
-        if now.leader != 0 && now.leader != self.host.id() && now.term >= message.term {
-            (message.from, message.term) = (now.leader, now.term);
+        // The transfer may have outlasted the sender's term, and the core would ignore the message then. A snapshot
+        // holds only committed entries, so it is valid whoever leads: pass it on as if the current leader had sent it.
+        let leadership = node.group().leadership();
+        if leadership.leader != 0 && leadership.leader != self.host.id() && leadership.term >= message.term {
+            message.from = leadership.leader;
+            message.term = leadership.term;
         }
         pass(node, message).await?;
-        // Until then, another offer of the leader would be fetched again.
-        let begun = Instant::now();
-        while !has_it() && begun.elapsed() < PASS_TIMEOUT && !state.folder.is_closed() {
+        // Keep the fetch registered until the node has taken the snapshot. Otherwise the leader's next announcement
+        // would start the same transfer again.
+        let started_at = Instant::now();
+        while !has_entries() && started_at.elapsed() < PASS_TIMEOUT && !state.folder.is_closed() {
             tokio::time::sleep(PASS_INTERVAL).await;
         }
         Ok(())
@@ -207,10 +219,11 @@ impl Fetches {
         };
         let partials: Vec<PathBuf> = places.iter().zip(&info.files).map(partial).collect();
         block_in_place(|| folder.clear_incoming(&partials.iter().map(PathBuf::as_path).collect::<Vec<_>>()))?;
-        let there = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
-        let missing = info.files.iter().zip(&partials).map(|(file, path)| file.bytes.saturating_sub(there(path)));
-        if let Some(folder_of_all) = partials.first().and_then(|path| path.parent()) {
-            fs::create_dir_all(folder_of_all).await?;
+        let bytes_on_disk = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
+        let missing =
+            info.files.iter().zip(&partials).map(|(file, path)| file.bytes.saturating_sub(bytes_on_disk(path)));
+        if let Some(incoming_folder) = partials.first().and_then(|path| path.parent()) {
+            fs::create_dir_all(incoming_folder).await?;
         }
         block_in_place(|| {
             folder.check_space(
@@ -277,8 +290,8 @@ impl Fetches {
                 let missing = usize::try_from(bytes - offset).unwrap_or(usize::MAX);
                 let data = part.data.get(..missing).unwrap_or(&part.data);
                 // Other files may have grown since the space for the whole snapshot was checked.
-                let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
-                block_in_place(|| check_space(path, data.len() as u64, left))?;
+                let reserve_bytes = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+                block_in_place(|| check_space(path, data.len() as u64, reserve_bytes))?;
                 file.write_all(data).await?;
                 // Otherwise the write could outlive this attempt, and land in the middle of the next one.
                 file.flush().await?;

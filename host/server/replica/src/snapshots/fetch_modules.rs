@@ -1,5 +1,5 @@
-//! Fetches the files of the directory's modules that this host lacks: those of a state that a leader sends because the log
-//! begins later, and those that are missing on disk.
+//! Fetches the files of the directory's modules that this host lacks: those of a state that a leader sends because the
+//! log begins later, and those that are missing on disk.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use crate::{group::folder::Folder, start::module_files};
 const INTERVAL: Duration = Duration::from_secs(5);
 
 impl Fetches {
-    /// Fetches the modules of a state of the directory, which is the snapshot of a message. Those that no host sends now are
-    /// fetched later: the state does not depend on them.
+    /// Fetches the modules of a state of the directory, which is the snapshot of a message. Those that no host sends
+    /// now are fetched later: the state does not depend on them.
     pub(super) async fn fetch_modules_of(&self, message: &Message) {
         let Some(snapshot) = &message.snapshot else { return };
         if let Ok(state) = DirectoryState::decode(snapshot.data.clone()) {
@@ -31,23 +31,26 @@ impl Fetches {
 
     /// Fetches the modules that are missing on this host, as long as it runs.
     pub async fn fetch_missing_modules(self) {
-        let mut told = None;
+        let mut logged_failure = None;
         loop {
             let state = self.host.directory.current();
             // A snapshot's modules may be on their way.
             if let Some(_running) = self.enter(DIRECTORY_GROUP) {
-                let failed = self.fetch_modules(&state, None).await;
-                if let Some(why) = failed.as_ref().filter(|_| failed != told) {
+                let failure = self.fetch_modules(&state, None).await;
+                // Each reason is logged once, not at every attempt.
+                if let Some(why) = &failure
+                    && failure != logged_failure
+                {
                     tracing::warn!("modules that are missing here cannot be fetched from other hosts: {why}");
                 }
-                told = failed;
+                logged_failure = failure;
             }
             tokio::time::sleep(INTERVAL).await;
         }
     }
 
-    /// Fetches the modules that this host lacks, from the first host that has them, beginning with `first`. Returns why one
-    /// could not be fetched; `None` if this host has them all.
+    /// Fetches the modules that this host lacks, from the first host that has them, beginning with `first`. Returns why
+    /// one could not be fetched; `None` if this host has them all.
     async fn fetch_modules(&self, state: &State, first: Option<NodeId>) -> Option<String> {
         let mut failed = None;
         let files = module_files(&self.host.settings.data_dir);
@@ -79,8 +82,8 @@ impl Fetches {
         let partial = files.path(&digest).with_extension("part");
         if let Some(folder) = partial.parent() {
             tokio::fs::create_dir_all(folder).await?;
-            let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
-            tokio::task::block_in_place(|| check_space(folder, module.stored, left))?;
+            let reserve_bytes = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+            tokio::task::block_in_place(|| check_space(folder, module.stored, reserve_bytes))?;
         }
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), ..Default::default() };
         // The modules stay as long as the host runs.

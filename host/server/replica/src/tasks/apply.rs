@@ -1,6 +1,9 @@
-//! Passes committed entries to a group's machine, all waiting entries at once, and publishes the results to the rest of
-//! the host. Writes are answered when they are applied, and short reads between batches. The transaction is committed when
-//! another read needs it, or at a limit of the [`CommitPolicy`], together with further writes.
+//! The machine's task: passes committed entries to a group's machine, all waiting entries at once, and publishes the
+//! results to the rest of the host.
+//!
+//! Writes are answered as soon as they are applied, while the machine's SQLite transaction is still open. Short reads
+//! run in that transaction, between two batches. The transaction is committed when another read needs its writes, or at
+//! a limit of the [`CommitPolicy`], so that many writes share one commit.
 
 use std::{
     collections::VecDeque,
@@ -53,24 +56,38 @@ const SLICE: Duration = Duration::from_millis(20);
 /// have about 60 bytes.
 const VERIFICATION_BYTES_MAX: usize = 128;
 
-/// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
-/// independently of the machine's group.
+/// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is
+/// applied independently of the machine's group.
 const MODULE_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time without an entry after which a machine gives back the disk space that its files do not need, and between the steps of that.
+/// Time without an entry after which a machine gives back the disk space that its files do not need, and between the
+/// steps of that.
 const SHRINK_PAUSE: Duration = Duration::from_secs(2);
 
-/// Runs the machine's task until `MachineWork` can no longer arrive, or the disk has no room for the machine's writes. Then only
-/// this replica halts, until the host starts it again.
-pub async fn apply_loop(
-    machine: Box<dyn Machine>,
-    receiver: mpsc::UnboundedReceiver<MachineWork>,
-    done: DoneSender,
-    group: Arc<GroupState>,
-    proposals: mpsc::Sender<Bytes>,
-    observers: Observers,
-    (open, place): (OpenMachines, Option<Place>),
-) -> Result<(), Fault> {
+/// What a machine's task starts with.
+pub struct ApplyParts {
+    /// The machine.
+    pub machine: Box<dyn Machine>,
+    /// Delivers committed entries and snapshots from the node.
+    pub receiver: mpsc::UnboundedReceiver<MachineWork>,
+    /// Reports the outcomes to the node.
+    pub done: DoneSender,
+    /// Where the task publishes the machine's state.
+    pub group: Arc<GroupState>,
+    /// Takes the machine's own proposals, such as its answers to checkpoints.
+    pub proposals: mpsc::Sender<Bytes>,
+    /// The callbacks that run after each change of the machine.
+    pub observers: Observers,
+    /// The host's limit on open machines.
+    pub open_machines: OpenMachines,
+    /// The machine's slot among the open ones; `None` if its files are closed.
+    pub slot: Option<Place>,
+}
+
+/// Runs the machine's task until the node has stopped sending work. It also ends without a fault if the disk has no
+/// room for the machine's writes: then only this replica halts, until the host starts it again.
+pub async fn apply_loop(parts: ApplyParts) -> Result<(), Fault> {
+    let ApplyParts { machine, receiver, done, group, proposals, observers, open_machines: open, slot: place } = parts;
     let applier = Applier {
         machine,
         done,
@@ -89,14 +106,17 @@ pub async fn apply_loop(
     }
 }
 
+/// The loop of the machine's task. The branches are tried in their order, so requests about files and commits are never
+/// starved by entries. A branch that yields an empty batch just runs the rest of the loop: it retries the entries that
+/// are held back, and gives short reads a turn.
 async fn do_work(mut applier: Applier, mut inbox: Inbox) -> Result<(), Fault> {
     let group = applier.group.clone();
     loop {
         applier.plan_shrinking();
         let work = tokio::select! {
             biased;
-            asked = group.files.asked() => {
-                applier.serve(asked).await?;
+            request = group.files.asked() => {
+                applier.serve(request).await?;
                 continue;
             }
             snapshot = group.replacement.given() => {
@@ -128,16 +148,17 @@ async fn do_work(mut applier: Applier, mut inbox: Inbox) -> Result<(), Fault> {
             MachineWork::Apply(entries) => {
                 let mut entries = applier.after_replacement(inbox.with_more(entries))?;
                 group.mark_skipped(&mut entries);
-                let applied = if applier.machine.is_next_long() && !entries.is_empty() {
-                    let applied;
-                    (applier, entries, applied) = Box::pin(applier.apply_aside(entries)).await?;
-                    applied
+                let progress = if applier.machine.is_next_long() && !entries.is_empty() {
+                    let progress;
+                    (applier, entries, progress) = Box::pin(applier.apply_aside(entries)).await?;
+                    progress
                 } else {
                     applier.apply(&entries)?
                 };
-                match applied {
-                    (applied, true) => inbox.returned.push_front(MachineWork::Apply(entries.split_off(applied))),
-                    (applied, false) => applier.hold(entries, applied),
+                if progress.is_cut_short {
+                    inbox.returned.push_front(MachineWork::Apply(entries.split_off(progress.applied_count)));
+                } else {
+                    applier.hold(entries, progress.applied_count);
                 }
             }
             MachineWork::Restore(snapshot) => applier.restore(&snapshot)?,
@@ -150,6 +171,16 @@ async fn do_work(mut applier: Applier, mut inbox: Inbox) -> Result<(), Fault> {
             tokio::task::yield_now().await;
         }
     }
+}
+
+/// How far the machine has got with a batch of entries.
+#[derive(Clone, Copy)]
+struct BatchProgress {
+    /// Number of entries that were applied, from the start of the batch.
+    applied_count: usize,
+    /// Whether the machine has only yielded its thread, and can apply the other entries at once. If not, any entries
+    /// that are left wait because the machine has halted or lacks a module.
+    is_cut_short: bool,
 }
 
 /// The work that waits for a machine.
@@ -167,22 +198,23 @@ impl Inbox {
         }
     }
 
-    /// Adds the entries that wait, up to a restoration.
+    /// Appends the entries that are already queued, until the batch is full or the next work is a snapshot.
     fn with_more(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
         while entries.len() < ENTRIES_PER_APPLY_MAX {
             match self.returned.pop_front().or_else(|| self.receiver.try_recv().ok()) {
                 Some(MachineWork::Apply(more)) => entries.extend(more),
-                other => {
-                    other.into_iter().for_each(|work| self.returned.push_front(work));
+                Some(restore) => {
+                    self.returned.push_front(restore);
                     break;
                 }
+                None => break,
             }
         }
         entries
     }
 }
 
-/// A machine, and everything that hears from it.
+/// A machine, with everything that its task reports to.
 struct Applier {
     machine: Box<dyn Machine>,
     done: DoneSender,
@@ -219,22 +251,23 @@ struct ShrinkDue {
 /// When the open transaction reaches its age limit.
 struct CommitDue {
     begun: tokio::time::Instant,
-    /// Ends at the limit that the transaction had when this was set. It may have grown since.
+    /// Fires at the age limit that the transaction had when the timer was set. The limit may have grown since.
     timer: Pin<Box<Sleep>>,
     _counted: Uncommitted,
 }
 
 impl CommitDue {
     fn new(open: &OpenMachines) -> Self {
-        let begun = tokio::time::Instant::now();
-        let timer = Box::pin(tokio::time::sleep_until(begun + CommitPolicy::age_max(0, 0)));
-        Self { begun, timer, _counted: open.begin_transaction() }
+        let started_at = tokio::time::Instant::now();
+        let timer = Box::pin(tokio::time::sleep_until(started_at + CommitPolicy::age_max(0, 0)));
+        Self { begun: started_at, timer, _counted: open.begin_transaction() }
     }
 }
 
 impl Applier {
-    async fn serve(&mut self, asked: Asked) -> Result<(), Fault> {
-        match asked {
+    /// Opens, closes or syncs the machine's files, as the rest of the host has asked.
+    async fn serve(&mut self, request: Asked) -> Result<(), Fault> {
+        match request {
             Asked::Close => {
                 self.show()?;
                 self.machine.close()?;
@@ -247,6 +280,7 @@ impl Applier {
             }
             Asked::Open => {}
             Asked::Pause => {
+                // The machine keeps its slot during the pause, and opens its files again afterward.
                 self.show()?;
                 self.machine.close()?;
                 self.group.files.stay_paused().await;
@@ -282,34 +316,37 @@ impl Applier {
         Ok(())
     }
 
-    /// Waits until the machine's files may be open. The machine opens them itself.
+    /// Waits until the machine has a slot among the open ones. The machine opens its files itself when it needs them.
     async fn enter(&mut self) {
         if self.place.is_none() {
             self.place = Some(self.open.enter(&self.group).await);
         }
     }
 
-    /// Applies entries. Returns how many, and whether the others are left only because the time has passed.
-    fn apply(&mut self, entries: &[Entry]) -> Result<(usize, bool), Fault> {
+    /// Applies entries, publishes the new state, and reports the outcomes to the node.
+    fn apply(&mut self, entries: &[Entry]) -> Result<BatchProgress, Fault> {
         // A halted machine applies nothing. The core sees no progress, and soon hands out no more entries.
         let is_unusable = self.group.status.has_ended() || self.machine.halted().is_some();
         if entries.is_empty() || is_unusable {
-            return Ok((0, false));
+            return Ok(BatchProgress { applied_count: 0, is_cut_short: false });
         }
-        let (applied, is_cut) = apply(self.machine.as_mut(), entries, &self.group)?;
-        let count = applied.len();
-        if self.group.ahead.applied(self.machine.applied_index()) {
+        let (applied, is_cut_short) = apply_and_record(self.machine.as_mut(), entries, &self.group)?;
+        let applied_count = applied.len();
+        let reads_need_commit = self.group.ahead.applied(self.machine.applied_index());
+        if reads_need_commit {
             self.machine.make_visible()?;
         }
+        // Publish before the node answers the writes, so that a client's next read finds the state that it expects.
         self.publish();
-        if count > 0 {
+        if applied_count > 0 {
             self.done.send(Done::Applied(applied));
         }
-        Ok((count, is_cut))
+        Ok(BatchProgress { applied_count, is_cut_short })
     }
 
-    /// Like [`Self::apply`], for entries that begin with a long one. The task has no thread of the pool meanwhile.
-    async fn apply_aside(mut self, entries: Vec<Entry>) -> Result<(Self, Vec<Entry>, (usize, bool)), Fault> {
+    /// Like [`Self::apply`], for entries that begin with a long one, such as a migration. It runs on a thread of its
+    /// own, so that it blocks no thread of the pool. The applier and the entries move to that thread, and are returned.
+    async fn apply_aside(mut self, entries: Vec<Entry>) -> Result<(Self, Vec<Entry>, BatchProgress), Fault> {
         let group = self.group.clone();
         group.set_migrating(true);
         let applied = aside(move || {
@@ -327,29 +364,34 @@ impl Applier {
         guests::watched(self.group.logger(), Source::Read, || self.machine.answer_reads())
     }
 
-    /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's proposals.
+    /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's
+    /// proposals.
     fn publish(&mut self) {
         // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
         self.group.status.observe(self.machine.as_ref());
         self.observers.tell();
         self.group.positions.durable.set(self.machine.durable_index());
         let visible = self.machine.visible_index();
-        if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
+        if self.group.applied.send_if_modified(|published| mem::replace(published, visible) != visible) {
+            // The machine has committed, so the timer of that transaction is obsolete.
             self.commit_due = None;
         }
-        let is_open = visible < self.machine.applied_index();
-        let due = self.commit_due.take();
-        self.commit_due = is_open.then(|| due.unwrap_or_else(|| CommitDue::new(&self.open)));
-        // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts. If
-        // that one is lost too, the next checkpoint asks for it again.
-        let asked = self.machine.take_proposals();
-        let without_room = asked.len().saturating_sub(self.proposals.capacity());
-        for proposal in asked.into_iter().skip(without_room) {
+        let has_open_transaction = visible < self.machine.applied_index();
+        if !has_open_transaction {
+            self.commit_due = None;
+        } else if self.commit_due.is_none() {
+            self.commit_due = Some(CommitDue::new(&self.open));
+        }
+        // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts.
+        // If that one is lost too, the next checkpoint asks for it again.
+        let proposals = self.machine.take_proposals();
+        let dropped_count = proposals.len().saturating_sub(self.proposals.capacity());
+        for proposal in proposals.into_iter().skip(dropped_count) {
             let _ = self.proposals.try_send(proposal);
         }
     }
 
-    /// Makes all applied entries visible to reads.
+    /// Commits the open transaction, if there is one, so that the read threads see all applied entries.
     fn show(&mut self) -> Result<(), Fault> {
         if self.commit_due.is_some() {
             self.machine.make_visible()?;
@@ -358,7 +400,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Commits the open transaction, unless its age limit has grown beyond the timer that has ended.
+    /// Runs when the commit timer fires. The age limit grows with the load, so this either sets the timer to the new
+    /// limit, or commits.
     fn show_if_old(&mut self) -> Result<(), Fault> {
         let entries = self.machine.applied_index().saturating_sub(self.machine.visible_index());
         let age_max = CommitPolicy::age_max(entries, self.open.transactions());
@@ -369,15 +412,16 @@ impl Applier {
         Ok(())
     }
 
-    /// Keeps the entries after the first `applied` if the machine can apply them later.
+    /// Keeps the entries after the first `applied` in the backlog, if the machine only waits, as for a module or an
+    /// engine. A machine that has halted for another reason cannot apply them, so they are dropped.
     fn hold(&mut self, entries: Vec<Entry>, applied: usize) {
         if applied < entries.len() && (self.machine.missing().is_some() || self.group.status.waits_for().is_some()) {
             self.backlog.hold(entries, applied);
         }
     }
 
-    /// Returns the entries that are next: those that were held, and then `entries`. If another host's state has arrived,
-    /// continues from it, and leaves out the entries whose effects it has.
+    /// Returns the entries that are next: those that were held, and then `entries`. If another host's state has
+    /// arrived, continues from it, and leaves out the entries whose effects it has.
     fn after_replacement(&mut self, entries: Vec<Entry>) -> Result<Vec<Entry>, Fault> {
         let first_index = self.group.positions.first.get();
         let Due { state, skipped, entries } = self.backlog.due(entries, first_index, self.machine.applied_index());
@@ -390,6 +434,7 @@ impl Applier {
         Ok(entries)
     }
 
+    /// Restores a snapshot that the node has received in place of compacted entries, and reports that to the node.
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         self.backlog.restored(snapshot.meta.index);
         self.replace_state(snapshot)?;
@@ -409,12 +454,20 @@ impl Applier {
     }
 }
 
-fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<(Vec<AppliedEntry>, bool), Fault> {
-    let begun = Instant::now();
-    let before = machine.applied_index();
-    let (outcomes, is_cut) =
-        guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
-    let time = begun.elapsed();
+/// Has the machine apply entries for one time slice, and records metrics, traces and outcomes. Returns the entries that
+/// were applied, and whether the machine stopped early only to yield its thread.
+///
+/// A machine that returns too many outcomes, or too few without a reason, is a fault that stops the host.
+fn apply_and_record(
+    machine: &mut dyn Machine,
+    entries: &[Entry],
+    group: &GroupState,
+) -> Result<(Vec<AppliedEntry>, bool), Fault> {
+    let started_at = Instant::now();
+    let applied_before = machine.applied_index();
+    let (outcomes, is_cut_short) =
+        guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, started_at + SLICE))?;
+    let time = started_at.elapsed();
     METERS.apply.record(time);
     METERS.apply_us.add(micros(time));
     METERS.entries_applied.add(outcomes.len() as u64);
@@ -422,8 +475,8 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
     let applied = entries.iter().take(outcomes.len());
     positions.apply_us.add(micros(time));
     records::entries::applied(applied.clone(), time);
-    let waits = is_cut || machine.halted().is_some() || machine.missing().is_some();
-    if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
+    let may_stop_early = is_cut_short || machine.halted().is_some() || machine.missing().is_some();
+    if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !may_stop_early) {
         return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });
     }
     positions.entries_applied.add(outcomes.len() as u64);
@@ -432,15 +485,16 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
     applied.clone().for_each(|entry| note(entry, group));
     if group.id != DIRECTORY_GROUP {
         // The machine does not know the outcomes of entries that it has applied before.
-        let new = applied.clone().zip(&outcomes).filter(|(entry, _)| entry.index > before);
-        telegraft_wasm::with_spent(|spent| records::outcomes::applied(group.id, new, spent));
+        let new_outcomes = applied.clone().zip(&outcomes).filter(|(entry, _)| entry.index > applied_before);
+        telegraft_wasm::with_spent(|spent| records::outcomes::applied(group.id, new_outcomes, spent));
     }
     let applied =
         applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
-    Ok((applied.collect(), is_cut))
+    Ok((applied.collect(), is_cut_short))
 }
 
-/// Records whether an applied entry is a checkpoint, and whether it makes another checkpoint necessary.
+/// Records the index of an applied entry as that of the newest checkpoint, or of the newest work, which makes another
+/// checkpoint necessary. A digest report is neither, or else each checkpoint would cause the next.
 fn note(entry: &Entry, group: &GroupState) {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return;

@@ -37,19 +37,27 @@ use crate::{
 /// Maximum number of appends in one write of the log.
 const APPENDS_PER_WRITE_MAX: usize = 1_024;
 
-/// The rate at which a healthy disk takes a large batch, at least. That time does not count as the sync's.
+/// The lowest rate at which a healthy disk writes a large batch. The time that a batch's bytes take at this rate is
+/// subtracted from its sync time, so that a large batch does not make the disk look slow.
 const BYTES_PER_US: u64 = 10;
 
 #[expect(clippy::large_enum_variant, reason = "nearly all of them are writes")]
 enum Job {
     Write(LogWrite, Arc<Origin>),
     /// Removes the entries of a group up to an index.
-    Compact(u64, Index, Option<Arc<dyn Storage + Send + Sync>>),
+    Compact(Compaction),
     /// Removes the whole log of a group.
     Remove(u64),
     /// Tells that all earlier jobs are done.
     Flush(Sender<()>),
     Stop,
+}
+
+/// A request to remove the beginning of a group's log; see [`LogThread::compact`].
+struct Compaction {
+    group: u64,
+    through: Index,
+    log: Option<Arc<dyn Storage + Send + Sync>>,
 }
 
 /// The group that a write comes from, and where its completion is reported.
@@ -66,7 +74,7 @@ pub struct LogThread {
 }
 
 impl LogThread {
-    /// Starts the thread, which tells `synced` the time of each sync.
+    /// Starts the thread. It calls `on_sync` with the duration of each synced write.
     ///
     /// # Errors
     ///
@@ -74,12 +82,12 @@ impl LogThread {
     pub fn start(
         writer: Box<dyn LogWriter>,
         faults: Faults,
-        synced: impl Fn(Duration) + Send + 'static,
+        on_sync: impl Fn(Duration) + Send + 'static,
     ) -> io::Result<(Self, JoinHandle<()>)> {
         let (jobs, inbox) = channel();
         let thread = spawn("log", faults, move || {
             priority::become_urgent();
-            run(writer, &inbox, &synced)
+            run(writer, &inbox, &on_sync)
         })?;
         Ok((Self { jobs }, thread))
     }
@@ -90,28 +98,29 @@ impl LogThread {
     ///
     /// Fails if the log thread has stopped, which has reported the reason.
     pub fn write_now(&self, group: &Arc<GroupState>, write: LogWrite) -> anyhow::Result<()> {
-        let (done, told) = done_channel(Bell::default());
+        let (done, completions) = done_channel(Bell::default());
         self.of_group(group.clone(), done).write(write);
-        told.recv().map(drop).context("the log accepts no more writes")
+        completions.recv().map(drop).context("the log accepts no more writes")
     }
 
-    /// Removes the entries of a group up to and including the index `through`. Without the group's `log`, this does nothing unless
-    /// the stored commit index has reached it. With it, the group's node must know these entries to be committed.
+    /// Removes the entries of a group up to and including the index `through`. Without the group's `log`, this does
+    /// nothing unless the stored commit index has reached it. With it, the group's node must know these entries to be
+    /// committed.
     pub fn compact(&self, group: u64, through: Index, log: Option<Arc<dyn Storage + Send + Sync>>) {
         // Fails only if the log thread has stopped. Then the log is compacted after the next start.
-        let _ = self.jobs.send(Job::Compact(group, through, log));
+        let _ = self.jobs.send(Job::Compact(Compaction { group, through, log }));
     }
 
-    /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the log
-    /// thread has stopped. Then the host stops too, and removes the log at its next start.
+    /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the
+    /// log thread has stopped. Then the host stops too, and removes the log at its next start.
     pub fn remove(&self, group: u64) -> bool {
         self.jobs.send(Job::Remove(group)).is_ok() && self.flush()
     }
 
     /// Waits until readers of the log see all that was queued before. Returns `false` if the log thread has stopped.
     pub fn flush(&self) -> bool {
-        let (done, told) = channel();
-        self.jobs.send(Job::Flush(done)).is_ok() && told.recv().is_ok()
+        let (done, flushed) = channel();
+        self.jobs.send(Job::Flush(done)).is_ok() && flushed.recv().is_ok()
     }
 
     /// Ends the thread after all queued writes.
@@ -140,71 +149,43 @@ impl GroupLog {
     }
 }
 
-fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Duration)) -> Result<(), Fault> {
+/// The log thread's loop. It takes all jobs that wait, and runs them by kind: first all writes, with one sync, then
+/// compactions, removals and flushes.
+fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, on_sync: &dyn Fn(Duration)) -> Result<(), Fault> {
     let mut writes: Vec<LogWrite> = Vec::new();
+    // Each group of the batch, with the number of its writes.
     let mut origins: Vec<(Arc<Origin>, usize)> = Vec::new();
-    let mut compacted = Vec::new();
-    let mut removed = Vec::new();
+    let mut compactions = Vec::new();
+    let mut removals = Vec::new();
     let mut flushes = Vec::new();
-    let mut stops = false;
-    while !stops && let Ok(first) = inbox.recv() {
+    let mut is_stopping = false;
+    while !is_stopping && let Ok(first) = inbox.recv() {
         for job in std::iter::once(first).chain(inbox.try_iter().take(APPENDS_PER_WRITE_MAX - 1)) {
-            let (write, from) = match job {
-                Job::Write(write, from) => (write, from),
-                Job::Compact(group, through, log) => {
-                    compacted.push((group, through, log));
-                    continue;
+            match job {
+                Job::Write(write, origin) => {
+                    writes.push(write);
+                    match origins.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &origin)) {
+                        Some((_, count)) => *count += 1,
+                        None => origins.push((origin, 1)),
+                    }
                 }
-                Job::Remove(group) => {
-                    removed.push(group);
-                    continue;
-                }
-                Job::Flush(done) => {
-                    flushes.push(done);
-                    continue;
-                }
-                Job::Stop => {
-                    stops = true;
-                    continue;
-                }
-            };
-            writes.push(write);
-            match origins.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &from)) {
-                Some((_, count)) => *count += 1,
-                None => origins.push((from, 1)),
+                Job::Compact(compaction) => compactions.push(compaction),
+                Job::Remove(group) => removals.push(group),
+                Job::Flush(done) => flushes.push(done),
+                Job::Stop => is_stopping = true,
             }
         }
         if !writes.is_empty() {
-            let begun = Instant::now();
-            let _wait = overdue::begin(Work::Log);
-            writer.write(&writes)?;
-            let time = begun.elapsed();
-            telegraft_machine::Background::competes_with(time);
-            if writes.iter().any(|write| write.must_sync) {
-                METERS.log_sync.record(time);
-                let bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len()).sum();
-                synced(time.saturating_sub(Duration::from_micros(bytes as u64 / BYTES_PER_US)));
-            }
-            entries::written(writes.iter().flat_map(|write| &write.entries), time);
-            writes.clear();
+            write_batch(writer.as_mut(), &mut writes, on_sync)?;
         }
-        for (from, count) in origins.drain(..) {
-            from.group.positions.log_writes.add(1);
-            from.done.send(Done::Persisted(count));
+        for (origin, count) in origins.drain(..) {
+            origin.group.positions.log_writes.add(1);
+            origin.done.send(Done::Persisted(count));
         }
-        for (group, through, log) in compacted.drain(..) {
-            let _wait = overdue::begin(Work::Log);
-            // A log keeps what it does not know to be committed, and only the next write would tell that of an idle group.
-            if let Some(log) = log
-                && let Ok((stored, _)) = log.initial_state()
-                && (stored.commit + 1..=log.last_index()).contains(&through)
-            {
-                let hard_state = Some(HardState { commit: through, ..stored });
-                writer.write(&[LogWrite { group, hard_state, ..LogWrite::default() }])?;
-            }
-            writer.compact(group, through)?;
+        for compaction in compactions.drain(..) {
+            run_compaction(writer.as_mut(), compaction)?;
         }
-        for group in removed.drain(..) {
+        for group in removals.drain(..) {
             let _wait = overdue::begin(Work::Log);
             writer.remove(group)?;
         }
@@ -213,6 +194,43 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Du
             let _ = done.send(());
         }
     }
+    Ok(())
+}
+
+/// Writes the appends of all groups at once, reports how long that took, and empties `writes`.
+fn write_batch(
+    writer: &mut dyn LogWriter,
+    writes: &mut Vec<LogWrite>,
+    on_sync: &dyn Fn(Duration),
+) -> Result<(), Fault> {
+    let started_at = Instant::now();
+    let _wait = overdue::begin(Work::Log);
+    writer.write(writes)?;
+    let time = started_at.elapsed();
+    telegraft_machine::Background::competes_with(time);
+    if writes.iter().any(|write| write.must_sync) {
+        METERS.log_sync.record(time);
+        let bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len()).sum();
+        on_sync(time.saturating_sub(Duration::from_micros(bytes as u64 / BYTES_PER_US)));
+    }
+    entries::written(writes.iter().flat_map(|write| &write.entries), time);
+    writes.clear();
+    Ok(())
+}
+
+fn run_compaction(writer: &mut dyn LogWriter, compaction: Compaction) -> Result<(), Fault> {
+    let Compaction { group, through, log } = compaction;
+    let _wait = overdue::begin(Work::Log);
+    // A log keeps all entries beyond its stored commit index. That index is stored only with the next write, which
+    // never comes in an idle group. So store it here first.
+    if let Some(log) = log
+        && let Ok((stored, _)) = log.initial_state()
+        && (stored.commit + 1..=log.last_index()).contains(&through)
+    {
+        let hard_state = Some(HardState { commit: through, ..stored });
+        writer.write(&[LogWrite { group, hard_state, ..LogWrite::default() }])?;
+    }
+    writer.compact(group, through)?;
     Ok(())
 }
 
@@ -226,9 +244,9 @@ mod tests {
     use super::*;
 
     /// Records the groups of each batch.
-    struct Noting(Arc<Mutex<Vec<Vec<u64>>>>);
+    struct RecordingWriter(Arc<Mutex<Vec<Vec<u64>>>>);
 
-    impl LogWriter for Noting {
+    impl LogWriter for RecordingWriter {
         fn write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
             self.0.lock().unwrap().push(writes.iter().map(|write| write.group).collect());
             Ok(())
@@ -247,7 +265,7 @@ mod tests {
     fn a_flush_waits_for_the_writes_of_a_group_that_has_stopped() {
         let batches = Arc::<Mutex<Vec<Vec<u64>>>>::default();
         let (faults, _) = mpsc::unbounded_channel();
-        let (log, thread) = LogThread::start(Box::new(Noting(batches.clone())), faults, |_| ()).unwrap();
+        let (log, thread) = LogThread::start(Box::new(RecordingWriter(batches.clone())), faults, |_| ()).unwrap();
         for written in 1..=100 {
             log.of_group(GroupState::new(3, 0), done_channel(Bell::default()).0).write(LogWrite::default());
             assert!(log.flush());
@@ -273,12 +291,12 @@ mod tests {
             })
             .collect();
         log.stop();
-        run(Box::new(Noting(batches.clone())), &inbox, &|_| ()).unwrap();
+        run(Box::new(RecordingWriter(batches.clone())), &inbox, &|_| ()).unwrap();
         assert_eq!(*batches.lock().unwrap(), [[3, 3, 3, 5, 5, 5, 5, 5]]);
         let counts = told.iter().map(|told| told.iter().map(|done| matches!(done, Done::Persisted(3 | 5))).collect());
         assert_eq!(counts.collect::<Vec<Vec<bool>>>(), [[true], [true]]);
         let (faults, _) = mpsc::unbounded_channel();
-        let (log, thread) = LogThread::start(Box::new(Noting(batches)), faults, |_| ()).unwrap();
+        let (log, thread) = LogThread::start(Box::new(RecordingWriter(batches)), faults, |_| ()).unwrap();
         log.stop();
         thread.join().unwrap();
     }

@@ -6,14 +6,14 @@
 //! done ───────────▶ ┘   (node.turn)   └─▶ peers' streams (see `messages`)
 //! ```
 //!
-//! Both tasks have a thread only while there is work: turns run on the I/O threads, which also have their
-//! messages, and machines on a pool of their own, so that one that computes for long delays no group's consensus.
+//! Both tasks have a thread only while there is work. Turns run on the I/O threads, which also carry their messages.
+//! Machines run on a pool of their own, so that a machine that computes for long delays no group's consensus.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `turn` | what a turn does |
 //! | `log`, `reader` | the log thread; the log as a node reads it |
-//! | `apply`, `observers` | how entries get to the machine; who looks at it afterwards |
+//! | `apply`, `observers` | how entries get to the machine; the callbacks that run after each change |
 //! | `pool`, `aside`, `open` | the machines' threads, and the limit on open machines |
 
 mod apply;
@@ -44,7 +44,7 @@ use telegraft_server_member::host::state::HostState;
 use tokio::sync::mpsc;
 
 use self::{
-    apply::apply_loop,
+    apply::{ApplyParts, apply_loop},
     log::LogThread,
     observers::Observers,
     open::{OpenMachines, Place},
@@ -110,16 +110,17 @@ pub struct Parts<S: LogReader> {
     pub place: Option<Place>,
     /// Receives the machine's own proposals.
     pub proposals: mpsc::Sender<Bytes>,
-    /// Look at the machine after each change.
+    /// The callbacks that run after each change of the machine.
     pub observers: Observers,
     /// The moves of all groups that this host leads.
     pub moves: Arc<Moves>,
 }
 
-/// Runs a machine's task, whose crashes count against the machine. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
-/// host, so its damage stops the host.
+/// Runs a machine's task, and records each crash in it against the machine. If the machine's data is damaged, only this
+/// machine halts. The directory has no other copy on this host, so its damage stops the host.
 async fn until_damaged(task: impl Future<Output = Result<(), Fault>>, group: Arc<GroupState>) -> Result<(), Fault> {
     let mut task = std::pin::pin!(task);
+    // The blame belongs to a thread, and the task may get another thread after each await. So it is set for each poll.
     let blamed = std::future::poll_fn(|context| {
         let blame = (group.id != DIRECTORY_GROUP).then(|| group.blame(Work::Apply));
         let polled = task.as_mut().poll(context);
@@ -161,8 +162,16 @@ impl Tasks {
         let log = log.of_group(group.clone(), done.clone());
         // The Raft core bounds this queue: it hands out no more than its limit of unapplied bytes.
         let (to_machine, machine_inbox) = mpsc::unbounded_channel();
-        let open = (pools.open.clone(), place);
-        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, observers, open);
+        let applying = apply_loop(ApplyParts {
+            machine,
+            receiver: machine_inbox,
+            done,
+            group: group.clone(),
+            proposals,
+            observers,
+            open_machines: pools.open.clone(),
+            slot: place,
+        });
         let pool = if group.id == DIRECTORY_GROUP { &pools.directory } else { &pools.machines };
         let apply = pool.run(until_damaged(Box::pin(applying), group.clone()));
         let ports = HostPorts::new(host.clone(), group.id, log, to_machine);

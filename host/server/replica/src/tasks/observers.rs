@@ -1,5 +1,5 @@
-//! Those who look at a machine right after its state has changed, on the thread that has changed it. Unlike a task that waits for
-//! entries, an observer wakes nobody unless it finds something.
+//! Callbacks that inspect a machine right after its state has changed, on the thread that has changed it. Unlike a task
+//! that waits for entries, an observer wakes nobody unless it finds something.
 
 use std::sync::Arc;
 

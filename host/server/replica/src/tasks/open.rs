@@ -1,6 +1,6 @@
 //! The machines whose files are open. An open machine needs memory and three files or more, so their number is limited;
-//! an idle one is closed, and opened again when it is used. Owns the limit, the choice of the machine to close, and when the
-//! memory of closed machines is returned to the operating system.
+//! an idle one is closed, and opened again when it is used. Owns the limit, the choice of the machine to close, and
+//! when the memory of closed machines is returned to the operating system.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,15 +18,17 @@ use tokio::sync::oneshot;
 
 use crate::group::state::GroupState;
 
-/// Idle machines are closed only if more than this many are open, or if memory is short: a host with few machines does not wait
-/// for their files.
+/// Idle machines are closed only if more than this many are open, or if memory is short: a host with few machines does
+/// not wait for their files.
 const KEPT_OPEN: usize = 64;
 /// Time without a write or read after which a machine is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
-/// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and much of
-/// the memory that they have had at the same time cannot be returned. It applies to all machines while memory is short.
+/// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and
+/// much of the memory that they have had at the same time cannot be returned. It applies to all machines while memory
+/// is short.
 const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
-/// The entries of a new machine: its first leader's, and the upload and activation of its module. Any write comes after them.
+/// The entries of a new machine: its first leader's, and the upload and activation of its module. Any write comes after
+/// them.
 const NEW_ENTRIES_MAX: u64 = 3;
 /// Interval between two searches for idle machines.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,11 +54,11 @@ struct Inner {
 #[derive(Default)]
 struct State {
     open: BTreeMap<u64, Arc<GroupState>>,
-    /// Machines that wait to be opened, the oldest first. Each has its place in `open` when it is told.
+    /// Machines that wait to be opened, the oldest first. Each is added to `open` before it is notified.
     waiting: VecDeque<(Arc<GroupState>, oneshot::Sender<()>)>,
 }
 
-/// A machine's place among the open ones. Dropping it lets another machine be opened.
+/// A machine's slot among the open ones. Dropping it lets another machine be opened.
 pub struct Place {
     /// `None` for a machine that does not count.
     machines: Option<OpenMachines>,
@@ -75,8 +77,12 @@ impl Drop for Uncommitted {
 impl OpenMachines {
     /// Allows at most `max` machines to be open.
     pub fn new(max: usize) -> Self {
-        let (closed, transactions, state) = Default::default();
-        Self(Arc::new(Inner { max: max.max(1), closed, transactions, state }))
+        Self(Arc::new(Inner {
+            max: max.max(1),
+            closed: AtomicUsize::new(0),
+            transactions: AtomicU32::new(0),
+            state: Mutex::default(),
+        }))
     }
 
     /// Counts a transaction that a machine leaves open.
@@ -90,7 +96,7 @@ impl OpenMachines {
         self.0.transactions.load(Relaxed)
     }
 
-    /// Returns a place if there is room for another machine.
+    /// Returns a slot if there is room for another machine, and no other machine waits for one.
     pub fn try_enter(&self, group: &Arc<GroupState>) -> Option<Place> {
         let mut state = self.0.state.lock();
         if state.open.len() >= self.0.max || !state.waiting.is_empty() {
@@ -100,25 +106,25 @@ impl OpenMachines {
         Some(self.place(group))
     }
 
-    /// Returns a place that does not count, for a machine that is never closed.
+    /// Returns a slot that does not count against the limit, for a machine that is never closed.
     pub fn outside(group: &Arc<GroupState>) -> Place {
         group.files.opened();
         Place { machines: None, group: group.clone() }
     }
 
-    /// Waits for a place, for which the least recently used machine is closed if necessary.
+    /// Waits for a slot. If there is none, the least recently used machine is asked to close.
     pub async fn enter(&self, group: &Arc<GroupState>) -> Place {
-        if let Some(place) = self.try_enter(group) {
-            return place;
+        if let Some(slot) = self.try_enter(group) {
+            return slot;
         }
-        let (told, has_place) = oneshot::channel();
+        let (admit_sender, admitted) = oneshot::channel();
         {
             let mut state = self.0.state.lock();
-            state.waiting.push_back((group.clone(), told));
+            state.waiting.push_back((group.clone(), admit_sender));
             state.fill(self.0.max);
         }
         // The sender is dropped only after it was used.
-        let _ = has_place.await;
+        let _ = admitted.await;
         self.place(group)
     }
 
@@ -149,21 +155,22 @@ fn idle_after(group: &GroupState, wants_room: bool) -> Duration {
 }
 
 impl State {
-    /// Gives a machine its place. Its flags change under the lock: another thread may ask it to close at once.
+    /// Gives a machine its slot. Its flags change under the lock, because another thread may ask it to close at once.
     fn admit(&mut self, group: Arc<GroupState>) {
         group.files.opened();
         self.open.insert(group.id, group);
     }
 
-    /// Gives free places to machines that wait, and asks as many open ones to close as are still missing.
+    /// Gives free slots to the machines that wait. For each one that must still wait, makes sure that an open machine
+    /// is closing, and chooses the one that has been idle longest.
     fn fill(&mut self, max: usize) {
         while self.open.len() < max
-            && let Some((group, told)) = self.waiting.pop_front()
+            && let Some((group, admit_sender)) = self.waiting.pop_front()
         {
             // A task that has ended needs no place.
-            if !told.is_closed() {
+            if !admit_sender.is_closed() {
                 self.admit(group);
-                let _ = told.send(());
+                let _ = admit_sender.send(());
             }
         }
         let closing = self.open.values().filter(|group| group.files.are_closing()).count();

@@ -1,7 +1,10 @@
-//! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the order
-//! in which they became ready. A guest's call cannot be interrupted, so tasks that keep a thread for long get threads of their
-//! own: however many of them there are, the operating system shares the cores between them and the other tasks. A task is only
-//! known to be slow afterward, so spare threads stand in while all threads of the quick tasks are stuck.
+//! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the
+//! order in which they became ready.
+//!
+//! A guest's call cannot be interrupted. So the pool has two queues with separate threads, one for *quick* tasks and
+//! one for *slow* tasks, which keep a thread for long. However many slow tasks there are, the operating system shares
+//! the cores between them and the quick ones. A task is known to be slow only afterward, so spare threads stand in
+//! while all threads of the quick tasks are stuck.
 
 use std::{
     convert::Infallible,
@@ -39,10 +42,10 @@ const STUCK: Duration = Duration::from_millis(50);
 /// Number of spare threads. A pool of one thread has none.
 const SPARES: usize = 4;
 
-/// The threads that stand in for those of the quick tasks. One at a time watches these.
+/// The threads that stand in for those of the quick tasks. At most one spare thread watches the quick queue at a time.
 #[derive(Default)]
 struct Spares {
-    /// Has the backlog that is to be watched.
+    /// Wakes a spare thread, with the backlog of the quick queue that it is to watch.
     alarms: Queue<u64>,
     is_watching: AtomicBool,
     /// The newest backlog that was found to be stuck, plus one.
@@ -50,6 +53,7 @@ struct Spares {
 }
 
 impl Spares {
+    /// Wakes a spare thread if quick tasks wait for a thread, unless one is watching already.
     fn alert(&self, quick: &Queue<Runnable>) {
         if !self.is_watching.load(SeqCst)
             && let Some(backlog) = quick.backlog()
@@ -59,6 +63,8 @@ impl Spares {
         }
     }
 
+    /// One round of a spare thread: waits for an alert, gives the regular threads some time, and then runs quick tasks
+    /// while those threads are stuck. A backlog that is already known to be stuck is served at once.
     fn stand_in(&self, quick: &Queue<Runnable>) {
         let backlog = self.alarms.pop();
         if self.stuck.load(Relaxed) != backlog + 1 {
@@ -67,6 +73,7 @@ impl Spares {
         self.is_watching.store(false, SeqCst);
         while let Some(task) = quick.pop_if_stuck(backlog) {
             self.stuck.store(backlog + 1, Relaxed);
+            // This task may be slow too, so the next spare thread takes over the watch.
             self.alert(quick);
             task.run();
         }
@@ -85,8 +92,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Starts so many threads for quick tasks, and as many for slow ones. They live as long as the process. Tasks can use timers
-    /// if this is called within the async runtime.
+    /// Starts so many threads for quick tasks, and as many for slow ones. They live as long as the process. Tasks can
+    /// use timers if this is called within the async runtime.
     ///
     /// # Errors
     ///
@@ -95,7 +102,9 @@ impl Pool {
         let ready = Arc::<[Queue<Runnable>; 2]>::default();
         let runtime = Handle::try_current().ok();
         let spares = Arc::<Spares>::default();
-        for number in 0..threads * ready.len() + (threads - 1).min(1) * SPARES {
+        // The threads are numbered: first those of the quick queue, then those of the slow one, then the spares.
+        let spare_threads = if threads > 1 { SPARES } else { 0 };
+        for number in 0..threads * ready.len() + spare_threads {
             let queues = ready.clone();
             let spares = spares.clone();
             let runtime = runtime.clone();
@@ -124,8 +133,10 @@ impl Pool {
         let schedule = move |runnable, info: ScheduleInfo| {
             let is_slow = is_slow.load(Relaxed);
             let queue = &ready[usize::from(is_slow)];
-            let stays = was_slow.swap(is_slow, Relaxed) == is_slow;
-            if stays && info.woken_while_running {
+            let keeps_its_queue = was_slow.swap(is_slow, Relaxed) == is_slow;
+            // A task that was woken during its run is queued by the thread that ran it, which takes the next task
+            // anyway.
+            if keeps_its_queue && info.woken_while_running {
                 queue.push_own(runnable);
             } else {
                 queue.push(runnable);
@@ -144,10 +155,11 @@ async fn timed(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
     let mut body = std::pin::pin!(body);
     let mut mean = Duration::ZERO;
     poll_fn(|context| {
-        let begun = cpu_time();
+        let cpu_time_before = cpu_time();
         let polled = body.as_mut().poll(context);
-        let run = cpu_time().saturating_sub(begun).min(RECENT);
-        // A run counts by its length, so that the many short runs between two long ones do not hide these.
+        let run = cpu_time().saturating_sub(cpu_time_before).min(RECENT);
+        // A moving average in which each run is weighted by its length. Otherwise the many short runs between two long
+        // ones would hide the long ones.
         let weight = run.div_duration_f64(RECENT);
         mean = mean.mul_f64(1.0 - weight) + run.mul_f64(weight);
         is_slow.store(mean > SLOW_RUN, Relaxed);
@@ -175,7 +187,9 @@ impl Task {
                 Ok(Err(fault)) => Some(fault),
                 Err(_) => Some(Fault::Panic(format!("{name} task of a group"))),
             };
-            fault.into_iter().for_each(|fault| drop(faults.send(fault)));
+            if let Some(fault) = fault {
+                drop(faults.send(fault));
+            }
             drop(ends);
         };
         (Self { ended }, watched)

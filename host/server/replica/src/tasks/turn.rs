@@ -1,16 +1,15 @@
 //! The turns of a group's node. A turn collects the node's inputs, runs the node once, and carries out what it
 //! requests.
 //!
-//! A turn takes completed work first, then peers' messages, then clients' reads and writes: under load,
-//! what is under way ends before something new begins. On a busy host, the writes that arrive
-//! while a batch is replicated are the next batch, and likewise the reads that arrive while others are
-//! confirmed. They wait at most until the next tick. On a host with time to spare, nothing waits.
+//! A turn takes completed work first, then peers' messages, then clients' reads and writes. So under load, work in
+//! flight finishes before new work begins. On a busy host, the writes that arrive while a batch is replicated wait and
+//! form the next batch, and so do the reads that arrive while others are confirmed. They wait at most until the next
+//! tick. On a host with time to spare, nothing waits.
 //!
-//! Ticks stand for time that the process could use: no more than two come in one turn, after the
-//! messages that have arrived, and what was due beyond them is dropped. So of the ticks that follow
-//! a message, two may come at once and the third half a tick later: `n` of them take longer than
-//! `n - 3` whole ticks of the clock, which is what
-//! [`RaftSettings::lease`](telegraft_config::settings::RaftSettings::lease) relies on.
+//! Ticks stand for time that the process could use. After a pause, a turn gets at most two ticks, behind the messages
+//! that have arrived, and the other overdue ticks are dropped. So of the ticks that follow a message, two may come at
+//! once and the third half a tick later: `n` ticks take longer than `n - 3` tick intervals of real time.
+//! [`RaftSettings::lease`](telegraft_config::settings::RaftSettings::lease) relies on that bound.
 
 use std::{
     sync::{
@@ -65,7 +64,7 @@ pub struct HostPorts {
     to_machine: mpsc::UnboundedSender<MachineWork>,
     /// Whether the node's messages are dropped, because this host's log has forked.
     silent: bool,
-    /// Whether those are dropped with which it would stay the leader, or become it.
+    /// Whether the messages are dropped with which the node would stay the leader, or become it ([`crate::blocked`]).
     gives_way: bool,
     /// Reports for the next turn about peers whose queue was full.
     reports: Vec<Input<Waiter>>,
@@ -97,7 +96,8 @@ impl HostPorts {
 impl Ports for HostPorts {
     fn send(&mut self, message: Message) {
         use MessageKind::{Append, Heartbeat, PreVote, Vote};
-        if self.silent || self.gives_way && matches!(message.kind, Append | Heartbeat | PreVote | Vote) {
+        let claims_leadership = matches!(message.kind, Append | Heartbeat | PreVote | Vote);
+        if self.silent || (self.gives_way && claims_leadership) {
             return;
         }
         let to = message.to;
@@ -120,15 +120,16 @@ impl Ports for HostPorts {
     }
 }
 
-/// Whether a message has clients' writes or alarms for this host's log. Without disk space for them it is dropped like one that the
-/// network has lost, and the leader sends it again. The other hosts continue, and this one still follows and votes.
+/// Whether a message appends entries that add data, such as clients' writes and alarms. A host without disk space drops
+/// such a message as if the network had lost it, and the leader sends it again. The other hosts continue, and this one
+/// still follows and votes.
 fn adds_calls(message: &Message) -> bool {
-    let is_call = |entry: &Entry| {
+    let is_data_entry = |entry: &Entry| {
         let command = Command::decode(entry.data.clone());
         entry.kind == EntryKind::Normal
             && command.is_ok_and(|command| command.body.as_ref().is_some_and(Body::is_of_data))
     };
-    message.kind == MessageKind::Append && message.entries.iter().any(is_call)
+    message.kind == MessageKind::Append && message.entries.iter().any(is_data_entry)
 }
 
 /// A group's node with everything that its turns use.
@@ -164,8 +165,10 @@ impl<S: LogReader> Turn<S> {
     fn has_room_for_calls(&self) -> bool {
         match self.host.space.level() {
             Level::Enough => true,
-            // The log of a halted machine cannot be compacted. It must not use up the space that the other machines need.
+            // The log of a halted machine cannot be compacted. It must not use up the space that the other machines
+            // need.
             Level::Low | Level::Full => !self.group.status.lacks_space(),
+            // The last of the space is reserved for the directory.
             Level::Reserve => self.group.id == DIRECTORY_GROUP,
         }
     }
@@ -178,30 +181,25 @@ impl<S: LogReader> Turn<S> {
     pub async fn run(mut self) -> Result<(), Fault> {
         let mut next_tick = Instant::now() + self.host.settings.raft.tick;
         let mut next_progress = Instant::now();
-        let mut turns = 0;
+        let mut turns_in_a_row = 0;
         while !self.stop.load(Relaxed) {
             self.collect();
             let now = Instant::now();
             self.collect_ticks(now, &mut next_tick);
             self.collect_of_clients(now);
-            if self.group.status.has_forked() {
-                self.leave_consensus();
-                self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
-            }
-            if !self.has_room_for_calls() {
-                self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
-            }
+            self.drop_unacceptable_messages();
             if self.inbox.is_empty() {
                 if self.node.is_quiescent() {
+                    // Thousands of groups may be idle, so an idle one keeps no buffers.
                     self.inbox = Vec::new();
                     self.inboxes.shrink();
                 }
                 self.inboxes.bell.rung().await;
                 if !self.inboxes.writes.is_empty() || !self.inboxes.reads.is_empty() {
-                    // Let the calls that have arrived together join this one.
+                    // Let other tasks queue the calls that arrived together with this one, so that they share a turn.
                     tokio::task::yield_now().await;
                 }
-                turns = 0;
+                turns_in_a_row = 0;
                 continue;
             }
 
@@ -213,45 +211,67 @@ impl<S: LogReader> Turn<S> {
                 return Box::pin(self.after(fault)).await;
             }
             self.inbox.append(&mut self.ports.reports);
-            self.node.take_contradictions().into_iter().for_each(|one| self.group.doubts.raise(one));
-            if !self.ports.silent
-                && let Some(why) = self.group.doubts.loss()
-            {
-                // Its vote could elect a leader that lacks committed entries.
-                self.group.status.halt_forked(why);
-                self.leave_consensus();
-            }
+            self.record_contradictions();
             self.publish();
             if now >= next_progress || self.node.is_quiescent() {
                 next_progress = now + PROGRESS_INTERVAL;
                 self.publish_progress();
             }
-            turns = (turns + 1) % TURNS_IN_A_ROW_MAX;
-            if turns == 0 {
+            turns_in_a_row = (turns_in_a_row + 1) % TURNS_IN_A_ROW_MAX;
+            if turns_in_a_row == 0 {
                 tokio::task::yield_now().await;
             }
         }
         Ok(())
     }
 
-    /// Runs the node once. While a replica moves, limits what its new host gets.
+    /// Removes peers' messages from the inputs: all of them if the log has forked, and those that add data if the disk
+    /// has no room for it.
+    fn drop_unacceptable_messages(&mut self) {
+        if self.group.status.has_forked() {
+            self.leave_consensus();
+            self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
+        }
+        if !self.has_room_for_calls() {
+            self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
+        }
+    }
+
+    /// Records the peers' messages that have contradicted this host's log. If one proves that this replica has lost
+    /// acknowledged entries, the replica leaves consensus: its vote could elect a leader that lacks committed entries.
+    fn record_contradictions(&mut self) {
+        for contradiction in self.node.take_contradictions() {
+            self.group.doubts.raise(contradiction);
+        }
+        if !self.ports.silent
+            && let Some(why) = self.group.doubts.loss()
+        {
+            self.group.status.halt_forked(why);
+            self.leave_consensus();
+        }
+    }
+
+    /// Runs the node once on the collected inputs. During a move that is not urgent, limits the bytes that the node may
+    /// send to the new replica in this turn, and charges those that it has sent.
     fn turn(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
         let Some(Paced { by_snapshot, is_paused }) = self.group.change.paced() else {
             self.share = Share::default();
             return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         };
         let pace = self.moves.pace();
-        let applied = self.group.positions.applied_bytes.get();
-        let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
+        let applied_bytes = self.group.positions.applied_bytes.get();
+        let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied_bytes, now));
         self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
-        let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
-        let sent = self.node.limit_catch_up(None);
-        pace.inspect(|pace| self.share.spend(pace, applied, sent, now));
-        turned
+        let result = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        let sent_bytes = self.node.limit_catch_up(None);
+        if let Some(pace) = pace {
+            self.share.spend(pace, applied_bytes, sent_bytes, now);
+        }
+        result
     }
 
-    /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other faults stop
-    /// the host.
+    /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other
+    /// faults stop the host.
     async fn after(&mut self, fault: NodeFault) -> Result<(), Fault> {
         let error = match fault {
             NodeFault::Core(error @ StorageError::Other(_)) if self.group.id != DIRECTORY_GROUP => error,
@@ -260,6 +280,7 @@ impl<S: LogReader> Turn<S> {
         damaged_log::quarantine(&self.host, &self.group, &error).await;
         self.leave_consensus();
         self.group.leadership.send_modify(|now| (now.role, now.leader) = (Role::Follower, 0));
+        // Dropping a request closes its answer's channel, so its caller does not wait until the deadline.
         while !self.stop.load(Relaxed) {
             self.collect();
             self.inbox.clear();
@@ -271,8 +292,8 @@ impl<S: LogReader> Turn<S> {
         Ok(())
     }
 
-    /// Drops the node's messages from here on. A leader first wakes its followers with a heartbeat that commits nothing:
-    /// while they are quiescent and this host is up, they would never elect another one.
+    /// Drops the node's messages from here on. A leader first wakes its followers with a heartbeat that commits
+    /// nothing: while they are quiescent and this host is up, they would never elect another one.
     fn leave_consensus(&mut self) {
         let raft = self.node.raft();
         if !self.ports.silent && raft.role() == Role::Leader {
@@ -284,57 +305,64 @@ impl<S: LogReader> Turn<S> {
         self.ports.silent = true;
     }
 
-    /// Adds the ticks that are due to the inputs. A quiescent node gets none.
-    fn collect_ticks(&mut self, now: Instant, next: &mut Instant) {
+    /// Adds the ticks that are due to the inputs, and advances `next_tick`. A quiescent node gets none.
+    fn collect_ticks(&mut self, now: Instant, next_tick: &mut Instant) {
         let tick = self.host.settings.raft.tick;
         if self.node.is_quiescent() {
-            *next = now + tick;
+            *next_tick = now + tick;
             return;
         }
-        if *next > now {
+        if *next_tick > now {
             return;
         }
         let tick = tick * self.stretch();
         for number in 1..=TICKS_CAUGHT_UP_MAX {
-            if *next > now {
+            if *next_tick > now {
                 break;
             }
             self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
+            // Peers that are away or stalled must not keep the group from becoming quiescent.
             self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
             self.node.excuse_stalled(|id| self.host.peer(id).is_some_and(|peer| peer.is_excused()));
             self.inbox.push(Input::Tick);
-            *next += tick;
+            *next_tick += tick;
             if number == TICKS_CAUGHT_UP_MAX {
-                *next = (*next).max(now + tick / 2);
+                // Drop the ticks that are still overdue.
+                *next_tick = (*next_tick).max(now + tick / 2);
             }
         }
     }
 
-    /// The factor by which this node's ticks are longer ([`crate::ticks`]). Writes must not wait longer for the successor of a host
-    /// that is gone.
+    /// The factor by which this node's ticks are longer ([`crate::ticks`]). A group that must replace a leader whose
+    /// host is gone runs at the normal speed, because writes wait for that election. Also publishes whether it must.
     fn stretch(&self) -> u32 {
         let stretch = self.host.peers.stretch();
         let leader = self.node.raft().leader();
         let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
-        let has_lost =
+        let has_lost_leader =
             || if leader == 0 { self.node.raft().configuration().voters.iter().any(is_gone) } else { is_gone(&leader) };
-        let is_electing = stretch > 1 && has_lost();
+        let is_electing = stretch > 1 && has_lost_leader();
         self.group.is_electing.store(is_electing, Relaxed);
         if is_electing { 1 } else { stretch }
     }
 
+    /// Adds to the inputs what the log and the machine have completed, and then the peers' messages.
     fn collect(&mut self) {
         self.inbox.extend(self.done.try_iter().map(Input::from));
         let peers = std::iter::from_fn(|| self.inboxes.peers.take());
         self.inbox.extend(peers.take(PEER_INBOX_MAX));
     }
 
+    /// Adds clients' requests to the inputs. One whose deadline has passed is answered as expired instead.
+    ///
+    /// A busy host leaves reads and writes in their queues while an earlier batch is in flight, so that batches grow.
+    /// A tick ends that wait. [`Self::collect_ticks`] runs just before this, so a tick is the last input if one is due.
     fn collect_of_clients(&mut self, now: Instant) {
-        let takes_all = !self.clock.is_busy() || matches!(self.inbox.last(), Some(Input::Tick));
-        while let Some(order) = self.inboxes.transfers.take() {
-            self.hand_over(order);
+        let skips_batching = !self.clock.is_busy() || matches!(self.inbox.last(), Some(Input::Tick));
+        while let Some(request) = self.inboxes.transfers.take() {
+            self.hand_over(request);
         }
-        if takes_all || !self.node.is_confirming_reads() {
+        if skips_batching || !self.node.is_confirming_reads() {
             for _ in 0..READS_PER_TURN_MAX {
                 let Some(read) = self.inboxes.reads.take() else { break };
                 if read.deadline <= now {
@@ -344,7 +372,7 @@ impl<S: LogReader> Turn<S> {
                 }
             }
         }
-        if takes_all || self.is_batch_due() {
+        if skips_batching || self.is_batch_due() {
             for _ in 0..WRITES_PER_TURN_MAX {
                 let Some(write) = self.inboxes.writes.take() else { break };
                 if write.deadline <= now {
@@ -356,16 +384,20 @@ impl<S: LogReader> Turn<S> {
         }
     }
 
-    /// Whether the waiting writes are to be proposed. A few of them gain nothing while the machine is busy with many.
+    /// Whether a busy host proposes the waiting writes now. It holds them back while earlier entries are being
+    /// replicated, or while more writes are in flight than wait: a few more gain nothing while the machine works on
+    /// many.
     fn is_batch_due(&self) -> bool {
         let waiting = self.inboxes.writes.len();
-        // A quiescent node gets no tick that would end the wait, and may have pending writes whose entries were replaced.
         let is_busy = self.node.is_replicating() || waiting < self.node.pending_writes();
+        // A quiescent node gets no tick that would end the wait, and may have pending writes whose entries were
+        // replaced.
         waiting >= WRITES_HELD_MAX || !is_busy || self.node.is_quiescent()
     }
 
-    fn hand_over(&mut self, order: HandOver) {
-        let choice = successor::choose(&self.host, self.node.raft(), order.to);
+    /// Chooses the next leader, tells the node to transfer leadership to it, and answers the request with the choice.
+    fn hand_over(&mut self, request: HandOver) {
+        let choice = successor::choose(&self.host, self.node.raft(), request.to);
         if let Ok(to) = choice
             && to != self.host.id()
         {
@@ -373,36 +405,18 @@ impl<S: LogReader> Turn<S> {
             self.inbox.push(Input::TransferLeader(to));
         }
         // The caller may be gone. A transfer that has begun continues.
-        let _ = order.answer.send(choice);
+        let _ = request.answer.send(choice);
     }
 
+    /// Copies the node's state to the [`GroupState`], where the rest of the host reads it.
     fn publish(&mut self) {
         if self.members_since != Some(self.node.conf_index()) {
             self.members_since = Some(self.node.conf_index());
             self.group.positions.members.set(self.node.conf_index());
             self.group.set_members(self.node.raft().conf_state());
         }
+        self.publish_leadership();
         let raft = self.node.raft();
-        let leadership = Leadership { role: raft.role(), leader: raft.leader(), term: raft.term() };
-        self.group.leadership.send_if_modified(|published| {
-            let changed = *published != leadership;
-            if changed {
-                let new_term = published.term != leadership.term;
-                self.group.positions.term_changes.add(u64::from(new_term));
-                // The only voter of a group leads in the turn in which it becomes a candidate.
-                let stands = new_term && matches!(leadership.role, Role::Candidate | Role::Leader);
-                METERS.elections.add(u64::from(stands));
-                let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
-                METERS.leader_changes.add(u64::from(is_new));
-                if published.leader != 0 && leadership.leader == 0 {
-                    *self.group.leader_lost_at.lock() = Some(std::time::Instant::now());
-                }
-                let Leadership { role, leader, term } = leadership;
-                tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
-                *published = leadership;
-            }
-            changed
-        });
         let positions = &self.group.positions;
         positions.first.set(raft.storage().first_index());
         positions.last.set(raft.last_index());
@@ -410,11 +424,40 @@ impl<S: LogReader> Turn<S> {
         positions.uncommitted_bytes.set(raft.uncommitted_bytes());
         positions.pending.set((self.node.pending_writes() + self.inboxes.writes.len()) as u64);
         positions.pending_reads.set((self.node.pending_reads() + self.inboxes.reads.len()) as u64);
-        if self.group.set_quiescent(self.node.is_quiescent()) && !self.node.is_quiescent() {
+        let quiescence_changed = self.group.set_quiescent(self.node.is_quiescent());
+        if quiescence_changed && !self.node.is_quiescent() {
+            // The node has woken up, and needs ticks again.
             self.clock.wake(&self.group, &self.inboxes.bell);
         }
     }
 
+    /// Publishes, counts and logs a change of the role, the leader or the term. Wakes the watchers only if there is
+    /// one.
+    fn publish_leadership(&self) {
+        let raft = self.node.raft();
+        let leadership = Leadership { role: raft.role(), leader: raft.leader(), term: raft.term() };
+        self.group.leadership.send_if_modified(|published| {
+            if *published == leadership {
+                return false;
+            }
+            let is_new_term = published.term != leadership.term;
+            self.group.positions.term_changes.add(u64::from(is_new_term));
+            // The only voter of a group leads in the turn in which it becomes a candidate.
+            let has_campaigned = is_new_term && matches!(leadership.role, Role::Candidate | Role::Leader);
+            METERS.elections.add(u64::from(has_campaigned));
+            let has_new_leader = leadership.leader != 0 && (is_new_term || published.leader != leadership.leader);
+            METERS.leader_changes.add(u64::from(has_new_leader));
+            if published.leader != 0 && leadership.leader == 0 {
+                *self.group.leader_lost_at.lock() = Some(std::time::Instant::now());
+            }
+            let Leadership { role, leader, term } = leadership;
+            tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
+            *published = leadership;
+            true
+        });
+    }
+
+    /// Publishes the match index of each member.
     fn publish_progress(&self) {
         let status = self.node.raft().status();
         let indexes = status.progress.iter().map(|(id, progress)| (*id, progress.match_index));

@@ -8,7 +8,7 @@ use super::*;
 use crate::group::inbox::{Bell, done_channel};
 
 /// A machine that halts at an entry, as after an activation with another engine.
-struct Halting {
+struct HaltingMachine {
     applied: Index,
     /// The entry at which the machine halts, until it is restored.
     at: Option<Index>,
@@ -20,7 +20,7 @@ struct Halting {
     lacks: u32,
 }
 
-impl Machine for Halting {
+impl Machine for HaltingMachine {
     fn applied_index(&self) -> Index {
         self.applied
     }
@@ -28,7 +28,9 @@ impl Machine for Halting {
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
         if self.lacks > 0 && self.at == Some(self.applied + 1) {
             self.lacks -= 1;
-            self.at = self.at.filter(|_| self.lacks > 0);
+            if self.lacks == 0 {
+                self.at = None;
+            }
         }
         let before = |entry: &&Entry| self.at.is_none_or(|at| entry.index < at);
         let done: Vec<Outcome> = entries.iter().take_while(before).map(|_| Ok(Bytes::new())).collect();
@@ -54,11 +56,11 @@ impl Machine for Halting {
     }
 
     fn waits_for(&self) -> Option<WaitsFor> {
-        self.halted().filter(|_| self.waits).map(|_| WaitsFor::State)
+        (self.halted().is_some() && self.waits).then_some(WaitsFor::State)
     }
 
     fn missing(&self) -> Option<Digest> {
-        self.at.filter(|_| self.lacks > 0).map(|_| Digest([7; 32]))
+        (self.at.is_some() && self.lacks > 0).then_some(Digest([7; 32]))
     }
 
     fn take_proposals(&mut self) -> Vec<Bytes> {
@@ -72,10 +74,10 @@ fn entries(indexes: std::ops::RangeInclusive<Index>) -> MachineWork {
 }
 
 /// The task's result, the batches it answered, the published state, and the machine's proposals.
-type Ran = (Result<(), Fault>, Vec<Vec<Index>>, Arc<GroupState>, Vec<Bytes>);
+type TaskResults = (Result<(), Fault>, Vec<Vec<Index>>, Arc<GroupState>, Vec<Bytes>);
 
 /// Runs the task on this work.
-fn done_with(machine: Halting, work: impl IntoIterator<Item = MachineWork>) -> Ran {
+fn done_with(machine: HaltingMachine, work: impl IntoIterator<Item = MachineWork>) -> TaskResults {
     let group = GroupState::new(1, machine.applied);
     let (done, done_inbox) = done_channel(Bell::default());
     let (proposals, mut proposed) = mpsc::channel(8);
@@ -85,15 +87,16 @@ fn done_with(machine: Halting, work: impl IntoIterator<Item = MachineWork>) -> R
     }
     drop(to_machine);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let result = runtime.block_on(apply_loop(
-        Box::new(machine),
-        inbox,
+    let result = runtime.block_on(apply_loop(ApplyParts {
+        machine: Box::new(machine),
+        receiver: inbox,
         done,
-        group.clone(),
+        group: group.clone(),
         proposals,
-        Observers::default(),
-        (OpenMachines::new(1), None),
-    ));
+        observers: Observers::default(),
+        open_machines: OpenMachines::new(1),
+        slot: None,
+    }));
     let applied = done_inbox.iter().filter_map(|done| match done {
         Done::Applied(entries) => Some(entries.iter().map(|entry| entry.index).collect()),
         _ => None,
@@ -104,7 +107,7 @@ fn done_with(machine: Halting, work: impl IntoIterator<Item = MachineWork>) -> R
 
 #[test]
 fn a_machine_that_halts_answers_what_came_before_and_leaves_the_rest_until_it_is_restored() {
-    let halting = || Halting { applied: 0, at: Some(4), says_so: true, waits: false, lacks: 0 };
+    let halting = || HaltingMachine { applied: 0, at: Some(4), says_so: true, waits: false, lacks: 0 };
     let snapshot = |index| {
         let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
         MachineWork::Restore(Box::new(Snapshot {
@@ -122,7 +125,7 @@ fn a_machine_that_halts_answers_what_came_before_and_leaves_the_rest_until_it_is
     let (_, applied, group, _) = done_with(halting(), [entries(1..=6), snapshot(3), entries(4..=5)]);
     assert_eq!(applied, [vec![1, 2, 3], vec![4, 5]]);
     assert_eq!((group.status.halted(), group.applied_index()), (None, 5));
-    let nothing = Halting { applied: 3, ..halting() };
+    let nothing = HaltingMachine { applied: 3, ..halting() };
     assert!(done_with(nothing, [entries(4..=6)]).1.is_empty(), "no answer without an entry");
 }
 
@@ -131,17 +134,18 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
     let group = GroupState::new(1, 0);
     let (done, done_inbox) = done_channel(Bell::default());
     let (to_machine, inbox) = mpsc::unbounded_channel();
-    let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: true, waits: true, lacks: 0 });
+    let machine = Box::new(HaltingMachine { applied: 0, at: Some(4), says_so: true, waits: true, lacks: 0 });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let running = apply_loop(
+    let running = apply_loop(ApplyParts {
         machine,
-        inbox,
+        receiver: inbox,
         done,
-        group.clone(),
-        mpsc::channel(8).0,
-        Observers::default(),
-        (OpenMachines::new(1), None),
-    );
+        group: group.clone(),
+        proposals: mpsc::channel(8).0,
+        observers: Observers::default(),
+        open_machines: OpenMachines::new(1),
+        slot: None,
+    });
     let reported = async |last: Index| {
         let mut all = Vec::new();
         while all.last() != Some(&last) {
@@ -179,17 +183,18 @@ fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
     let (done, done_inbox) = done_channel(Bell::default());
     let (to_machine, inbox) = mpsc::unbounded_channel();
     to_machine.send(entries(1..=6)).unwrap();
-    let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 3 });
+    let machine = Box::new(HaltingMachine { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 3 });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let running = apply_loop(
+    let running = apply_loop(ApplyParts {
         machine,
-        inbox,
+        receiver: inbox,
         done,
-        group.clone(),
-        mpsc::channel(8).0,
-        Observers::default(),
-        (OpenMachines::new(1), None),
-    );
+        group: group.clone(),
+        proposals: mpsc::channel(8).0,
+        observers: Observers::default(),
+        open_machines: OpenMachines::new(1),
+        slot: None,
+    });
     runtime.block_on(async {
         let mut applied = group.watch_applied();
         tokio::select! {
@@ -207,7 +212,7 @@ fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
 #[test]
 fn answers_that_are_missing_without_a_reason_are_a_fault() {
     let (result, applied, ..) =
-        done_with(Halting { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 0 }, [entries(1..=6)]);
+        done_with(HaltingMachine { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 0 }, [entries(1..=6)]);
     assert!(matches!(result, Err(Fault::Unanswered { answered: 3, entries: 6 })), "nobody may wait forever");
     assert!(applied.is_empty());
 }
@@ -232,13 +237,13 @@ fn checkpoints_and_their_answers_are_no_work() {
 }
 
 /// A machine whose only entry is long: it ends when another task has run.
-struct Migrating {
+struct MigratingMachine {
     applied: Index,
     has_stopped: bool,
     other_has_run: crossbeam_channel::Receiver<()>,
 }
 
-impl Machine for Migrating {
+impl Machine for MigratingMachine {
     fn applied_index(&self) -> Index {
         self.applied
     }
@@ -291,9 +296,18 @@ async fn a_long_entry_leaves_the_thread_to_other_tasks() {
         }
         has_run.send(())
     });
-    let machine = Box::new(Migrating { applied: 0, has_stopped: false, other_has_run });
-    apply_loop(machine, inbox, done, group.clone(), proposals, Observers::default(), (OpenMachines::new(1), None))
-        .await
-        .unwrap();
+    let machine = Box::new(MigratingMachine { applied: 0, has_stopped: false, other_has_run });
+    apply_loop(ApplyParts {
+        machine,
+        receiver: inbox,
+        done,
+        group: group.clone(),
+        proposals,
+        observers: Observers::default(),
+        open_machines: OpenMachines::new(1),
+        slot: None,
+    })
+    .await
+    .unwrap();
     assert!(group.applied_index() == 1 && !group.is_migrating());
 }
