@@ -1,4 +1,4 @@
-//! `telegraft.v1.Data`.
+//! `telegraft.v1.Data`: operators' SQL statements that write, and imports of rows.
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
@@ -12,26 +12,26 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Data for Service {
     async fn change(&self, request: Request<ChangeRows>) -> Result<Response<ChangedRows>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Repair, &asked.machine).await?;
-        Ok(Response::new(rows::change(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Repair, &request.machine).await?;
+        Ok(Response::new(rows::change(&machine, &requester, request).await?))
     }
 
     async fn dry_run(&self, request: Request<ChangeRows>) -> Result<Response<TriedRows>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Repair, &asked.machine).await?;
-        Ok(Response::new(rows::try_change(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Repair, &request.machine).await?;
+        Ok(Response::new(rows::try_change(&machine, &requester, request).await?))
     }
 
     async fn progress(&self, request: Request<GetImport>) -> Result<Response<ImportProgress>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Repair, &asked.machine).await?;
-        Ok(Response::new(rows::progress(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Repair, &request.machine).await?;
+        Ok(Response::new(rows::progress(&machine, &requester, request).await?))
     }
 
     async fn import(&self, request: Request<ImportRows>) -> Result<Response<ImportedRows>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Repair, &asked.machine).await?;
-        Ok(Response::new(rows::import(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Repair, &request.machine).await?;
+        Ok(Response::new(rows::import(&machine, &requester, request).await?))
     }
 }

@@ -1,4 +1,4 @@
-//! `telegraft.v1.Exports`.
+//! `telegraft.v1.Exports`: a machine's data as a file.
 
 use futures::{TryStreamExt as _, stream::ErrInto};
 use telegraft_directory::Permission;
@@ -13,8 +13,8 @@ impl Exports for Service {
     type ExportStream = ErrInto<Parts, Status>;
 
     async fn export(&self, request: Request<ExportMachine>) -> Result<Response<Self::ExportStream>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Sql, &asked.machine).await?;
-        Ok(Response::new(export::export(&self.machines, machine, asked, by.timeout).await?.err_into()))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Sql, &request.machine).await?;
+        Ok(Response::new(export::export(&self.machines, machine, request, requester.timeout).await?.err_into()))
     }
 }

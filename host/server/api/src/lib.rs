@@ -1,6 +1,6 @@
-//! The services that clients, operators and other hosts call, and how they are assembled. A method decodes its request, checks
-//! the permission, calls a feature, and encodes the reply. Below this crate, refusals are typed. The base converts them to
-//! gRPC statuses, so that `?` does.
+//! The services that clients, operators and other hosts call, and how they are assembled. A method decodes its request,
+//! checks the permission, calls a feature, and encodes the reply. Below this crate, refusals are typed. The base
+//! converts them to gRPC statuses, so that `?` does.
 //!
 //! | module | owns |
 //! |---|---|

@@ -72,51 +72,52 @@ fn info(record: &MachineRecord) -> MachineInfo {
 impl MachinesApi for Service {
     async fn create(&self, request: Request<v1::CreateMachine>) -> Result<Response<MachineInfo>, Status> {
         let forwarded = is_introduced(request.metadata().as_ref());
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Machines, &asked.name)?;
-        if !asked.from.is_empty() {
-            by.permit(Permission::Machines, &asked.from)?;
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Machines, &request.name)?;
+        if !request.from.is_empty() {
+            requester.permit(Permission::Machines, &request.from)?;
         }
-        if !forwarded && let Some(created) = requests::create_elsewhere(&self.machines, &by, &asked).await? {
+        if !forwarded && let Some(created) = requests::create_elsewhere(&self.machines, &requester, &request).await? {
             return Ok(Response::new(created));
         }
-        Ok(Response::new(info(&self.operation(by).create(asked).await?)))
+        Ok(Response::new(info(&self.operation(requester).create(request).await?)))
     }
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
-        let is_linearizable = consistency(request.metadata())?.0 == Consistency::Linearizable;
-        let (by, ListMachines { prefix, limit, page_token }) = self.open(request);
-        let who = &by.who;
-        let host = by.host;
+        let is_linearizable = consistency(request.metadata())?.consistency == Consistency::Linearizable;
+        let (requester, ListMachines { prefix, limit, page_token }) = self.open(request);
+        let who = &requester.who;
+        let host = requester.host;
         if is_linearizable {
             // A backup of the cluster relies on the whole list.
             if prefix.is_empty() && !who.may_everywhere(host, Permission::Inspect) {
                 return Err(who.refusal(Permission::Inspect, Scope::Cluster).into());
             }
-            self.machines.until_all_are_known(by.deadline()).await?;
+            self.machines.until_all_are_known(requester.deadline()).await?;
         }
-        let (page, next_page_token) = requests::page(&by, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
+        let (page, next_page_token) =
+            requests::page(&requester, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
         let machines = page.iter().map(|one| info(one)).collect();
         let State { level: feature_level, holds_new_machines, .. } = *host.directory.current();
         Ok(Response::new(MachineList { machines, next_page_token, feature_level, holds_new_machines }))
     }
 
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
-        let (by, v1::DropMachine { name, force }) = self.open(request);
-        by.permit(Permission::Machines, &name)?;
+        let (requester, v1::DropMachine { name, force }) = self.open(request);
+        requester.permit(Permission::Machines, &name)?;
         let (_, warning) = self
             .archiver()
-            .unname(self.operation(by), Unnaming::Drop(DropMachine { name, sealed: None, group: 0 }), force)
+            .unname(self.operation(requester), Unnaming::Drop(DropMachine { name, sealed: None, group: 0 }), force)
             .await?;
         Ok(with_warning(DroppedMachine {}, warning))
     }
 
     async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
-        let (by, v1::RenameMachine { name, to, replace, force }) = self.open(request);
-        by.permit(Permission::Machines, &name)?;
-        by.permit(Permission::Machines, &to)?;
+        let (requester, v1::RenameMachine { name, to, replace, force }) = self.open(request);
+        requester.permit(Permission::Machines, &name)?;
+        requester.permit(Permission::Machines, &to)?;
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
-        let (renamed, warning) = self.archiver().unname(self.operation(by), rename, force).await?;
+        let (renamed, warning) = self.archiver().unname(self.operation(requester), rename, force).await?;
         Ok(with_warning(info(&renamed), warning))
     }
 
@@ -124,22 +125,22 @@ impl MachinesApi for Service {
         &self,
         request: Request<v1::SetMachineReplicas>,
     ) -> Result<Response<v1::MachineReplicas>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Machines, &asked.machines)?;
-        Ok(Response::new(healing::requests::set_replicas(&self.machines, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Machines, &request.machines)?;
+        Ok(Response::new(healing::requests::set_replicas(&self.machines, &requester, request).await?))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
-        let machine = self.inspected(request, |asked| asked.machine).await?;
-        let _turn = self.host.ports.bounds.begin_inspection().await?;
-        let (index, limits, used) = beginning::limits_of(&machine)?;
+        let machine = self.inspected(request, |request| request.machine).await?;
+        let _permit = self.host.ports.bounds.begin_inspection().await?;
+        let beginning::EffectiveLimits { index, limits, used_bytes: used } = beginning::limits_of(&machine)?;
         Ok(Response::new(answer(index, limits, self.host.initial_limits(), used)))
     }
 
     async fn set_limits(&self, request: Request<SetMachineLimits>) -> Result<Response<MachineLimits>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(requests::set_limits(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(requests::set_limits(&machine, &requester, request).await?))
     }
 
     async fn default_limits(&self, _: Request<GetDefaultLimits>) -> Result<Response<MachineLimits>, Status> {
@@ -147,15 +148,15 @@ impl MachinesApi for Service {
     }
 
     async fn set_default_limits(&self, request: Request<SetClusterLimits>) -> Result<Response<MachineLimits>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(requests::set_default_limits(&by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(requests::set_default_limits(&requester, request).await?))
     }
 
     async fn history(&self, request: Request<GetHistory>) -> Result<Response<MachineHistory>, Status> {
-        let (by, GetHistory { machine, limit }) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &machine).await?;
+        let (requester, GetHistory { machine, limit }) = self.open(request);
+        let machine = self.named(&requester, Permission::Inspect, &machine).await?;
         let limit = page_size(limit, usize::MAX, usize::MAX)?;
-        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        let _permit = self.host.ports.bounds.begin_inspection().await?;
         let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(entry).collect();
         Ok(Response::new(MachineHistory { entries }))
     }
@@ -163,81 +164,84 @@ impl MachinesApi for Service {
     type BackupStream = ErrInto<send::Parts, Status>;
 
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Backup, &asked.machine)?;
-        let parts = if asked.survivor {
-            send::of_survivor(&self.machines, &asked.machine).await?
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Backup, &request.machine)?;
+        let parts = if request.survivor {
+            send::of_survivor(&self.machines, &request.machine).await?
         } else {
-            send::current((&self.machines, &self.features.backups), &asked, by.timeout).await?
+            send::current(&self.machines, &self.features.backups, &request, requester.timeout).await?
         };
         Ok(Response::new(parts.err_into()))
     }
 
     async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Backup, &asked.name)?;
-        Ok(Response::new(survivor::describe(&self.machines, &asked.name).await?))
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Backup, &request.name)?;
+        Ok(Response::new(survivor::describe(&self.machines, &request.name).await?))
     }
 
     type SalvageStream = ErrInto<send::Parts, Status>;
 
     async fn salvage(&self, request: Request<v1::SalvageMachine>) -> Result<Response<Self::SalvageStream>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Backup, &asked.name)?;
-        Ok(Response::new(send::salvaged(&self.machines, &asked.name, asked.through_index)?.err_into()))
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Backup, &request.name)?;
+        Ok(Response::new(send::salvaged(&self.machines, &request.name, request.through_index)?.err_into()))
     }
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let (by, mut stream) = self.open(request);
+        let (requester, mut stream) = self.open(request);
         let first = stream.message().await?.unwrap_or_default();
-        by.permit(Permission::Restore, &first.name)?;
-        Ok(Response::new(info(&self.operation(by).restore(first, stream).await?)))
+        requester.permit(Permission::Restore, &first.name)?;
+        Ok(Response::new(info(&self.operation(requester).restore(first, stream).await?)))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        let begun = Instant::now();
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        let started_at = Instant::now();
         let host_id = machine.host.id();
         let (info, existed) = take::take_now(&self.machines, machine.machine).await?;
         let bytes = info.files.iter().map(|file| file.bytes).sum();
-        let duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         Ok(Response::new(TakenSnapshot { host_id, index: info.index, bytes, duration_ms, existed }))
     }
 
     async fn shrink(&self, request: Request<v1::ShrinkMachine>) -> Result<Response<v1::ShrunkMachine>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(shrink::shrink(&self.machines, machine, by.deadline()).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(shrink::shrink(&self.machines, machine, requester.deadline()).await?))
     }
 
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Machines, &asked.name)?;
-        let applied_index = rebuild::rebuild_now(&self.machines, &asked.name, by.timeout).await?;
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Machines, &request.name)?;
+        let applied_index = rebuild::rebuild_now(&self.machines, &request.name, requester.timeout).await?;
         Ok(Response::new(RebuiltMachine { host_id: self.host.id(), applied_index }))
     }
 
     async fn resume(&self, request: Request<v1::ResumeMachine>) -> Result<Response<v1::ResumedMachine>, Status> {
-        let (by, v1::ResumeMachine { machine, skip, new_engine }) = self.open(request);
-        by.permit(Permission::Machines, &machine)?;
+        let (requester, v1::ResumeMachine { machine, skip, new_engine }) = self.open(request);
+        requester.permit(Permission::Machines, &machine)?;
         let way = match (skip, new_engine) {
             (0, false) => Way::Again,
             (0, true) => Way::NewEngine,
             (index, false) => Way::Skip(index),
             (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
         };
-        let order = resume::resume(&self.machines, &machine, (way, by.who.actor()), by.deadline()).await?;
-        let answer =
-            |by: StandIn| v1::ResumedMachine { host_id: by.host, first_index: by.after + 1, last_index: by.through };
+        let order = resume::resume(&self.machines, &machine, way, requester.who.actor(), requester.deadline()).await?;
+        let answer = |stand_in: StandIn| v1::ResumedMachine {
+            host_id: stand_in.host,
+            first_index: stand_in.after + 1,
+            last_index: stand_in.through,
+        };
         Ok(Response::new(order.stand_in.map(answer).unwrap_or_default()))
     }
 
     async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Sql, &asked.machine).await?;
-        Ok(Response::new(select::select(machine, asked, by.timeout).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Sql, &request.machine).await?;
+        Ok(Response::new(select::select(machine, request, requester.timeout).await?))
     }
 }
 

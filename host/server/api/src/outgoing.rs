@@ -1,4 +1,4 @@
-//! `telegraft.v1.Calls`.
+//! `telegraft.v1.Calls`: the outgoing calls that modules make.
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{CallList, ChangeCalls, ChangedCalls, ListCalls, ReleaseCalls, calls_server::Calls};
@@ -10,29 +10,29 @@ use crate::{request::page_size, service::Service};
 #[tonic::async_trait]
 impl Calls for Service {
     async fn list(&self, request: Request<ListCalls>) -> Result<Response<CallList>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
-        let limit = page_size(asked.limit, requests::PAGE, requests::PAGE_MAX)?;
-        Ok(Response::new(requests::list(&self.features.calls, &machine, &by, asked, limit).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Inspect, &request.machine).await?;
+        let limit = page_size(request.limit, requests::PAGE, requests::PAGE_MAX)?;
+        Ok(Response::new(requests::list(&self.features.calls, &machine, &requester, request, limit).await?))
     }
 
     async fn retry(&self, request: Request<ChangeCalls>) -> Result<Response<ChangedCalls>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(requests::amend(&self.machines, &machine, &by, asked, false).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(requests::amend(&self.machines, &machine, &requester, request, false).await?))
     }
 
     async fn cancel(&self, request: Request<ChangeCalls>) -> Result<Response<ChangedCalls>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(requests::amend(&self.machines, &machine, &by, asked, true).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(requests::amend(&self.machines, &machine, &requester, request, true).await?))
     }
 
     async fn release(&self, request: Request<ReleaseCalls>) -> Result<Response<ChangedCalls>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
         Ok(Response::new(
-            requests::release((&self.machines, &self.features.calls), &machine, &by, &asked.machine).await?,
+            requests::release(&self.machines, &self.features.calls, &machine, &requester, &request.machine).await?,
         ))
     }
 }

@@ -33,31 +33,32 @@ use crate::{codec::aside, front::Front, relay::outgoing::OwnCall, service::Servi
 const PROJECT_BYTES_MAX: usize = 256 << 10;
 /// Time limit of each call of the directory for a new revision. That of the request is for all of its dry runs.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest silence during the checks of a deployment. One dry run may take minutes, and nginx ends a call that is silent for 60 s.
+/// Longest silence during the checks of a deployment. One dry run may take minutes, and nginx ends a call that is
+/// silent for 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 #[tonic::async_trait]
 impl Projects for Service {
     async fn list(&self, request: Request<ListProjects>) -> Result<Response<ProjectList>, Status> {
-        let (by, _) = self.open(request);
+        let (requester, _) = self.open(request);
         Ok(Response::new(ProjectList {
-            projects: self.machines.current_directory(by.deadline()).await?.projects().collect(),
+            projects: self.machines.current_directory(requester.deadline()).await?.projects().collect(),
         }))
     }
 
     async fn set(&self, request: Request<Project>) -> Result<Response<Project>, Status> {
-        let (by, project) = self.open(request);
+        let (requester, project) = self.open(request);
         let project = Project { revision: 0, ..project };
         check_project(&self.host, &project).map_err(Refusal::bad_call)?;
-        by.require_feature(ClusterFeature::Projects, "projects").await?;
+        requester.require_feature(ClusterFeature::Projects, "projects").await?;
         if project.current.iter().chain(&project.previous).any(|one| !one.headers.is_empty()) {
-            by.require_feature(ClusterFeature::PageHeaders, "a page's headers").await?;
+            requester.require_feature(ClusterFeature::PageHeaders, "a page's headers").await?;
         }
         if project.current.iter().chain(&project.previous).any(|one| one.sign_in.is_some()) {
-            by.require_feature(ClusterFeature::Logins, "logins").await?;
+            requester.require_feature(ClusterFeature::Logins, "logins").await?;
         }
         if project.current.iter().chain(&project.previous).any(|one| one.files.is_some()) {
-            by.require_feature(ClusterFeature::Files, "files").await?;
+            requester.require_feature(ClusterFeature::Files, "files").await?;
         }
         let kind = RuleKind::Project.into();
         let name = project.name.clone();
@@ -67,15 +68,15 @@ impl Projects for Service {
         } else {
             change.put.push(Rule { kind, name, project: project.encode_to_vec().into(), ..Rule::default() });
         }
-        by.change_rules(change).await?;
+        requester.change_rules(change).await?;
         Ok(Response::new(project))
     }
 
     async fn upload_page(&self, request: Request<Streaming<PagePart>>) -> Result<Response<UploadedPage>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let (by, mut parts) = self.open(request);
+        let (requester, mut parts) = self.open(request);
         let mut bytes = BytesMut::new();
-        by.require_feature(ClusterFeature::Projects, "projects").await?;
+        requester.require_feature(ClusterFeature::Projects, "projects").await?;
         while let Some(PagePart { data }) = parts.message().await? {
             if bytes.len() + data.len() > page::BYTES_MAX {
                 return Err(Refusal::bad_call(format!("a page has at most {} MiB", page::BYTES_MAX >> 20)).into());
@@ -90,8 +91,8 @@ impl Projects for Service {
             Ok((Digest::of(&bytes), bytes))
         };
         let (digest, bytes) = aside::run(usize::MAX, check).await?;
-        store_again(by.host, by.directory, digest, bytes.clone(), by.timeout).await?;
-        store_in_directory(by.host, by.directory, &digest, bytes, by.timeout).await?;
+        store_again(requester.host, requester.directory, digest, bytes.clone(), requester.timeout).await?;
+        store_in_directory(requester.host, requester.directory, &digest, bytes, requester.timeout).await?;
         Ok(Response::new(UploadedPage { digest: digest.to_string() }))
     }
 
@@ -102,14 +103,15 @@ impl Projects for Service {
         let service = self.clone();
         let (events, received) = mpsc::channel(1);
         let work = async move {
-            let (mut by, asked) = service.open(request);
-            by.timeout = Some(DIRECTORY_TIMEOUT);
+            let (mut requester, request) = service.open(request);
+            requester.timeout = Some(DIRECTORY_TIMEOUT);
             // A caller that reads slowly misses some progress.
             let tell = |progress| _ = events.try_send(Ok(DeployEvent { progress, plan: None }));
             let deployments = &*service.features.deployments;
             let machines = &*service.machines;
-            let plan =
-                Submission { deployments, machines, by, check_record: check_project, tell: &tell }.run(asked).await;
+            let plan = Submission { deployments, machines, by: requester, check_record: check_project, tell: &tell }
+                .run(request)
+                .await;
             let last = plan.map(|plan| DeployEvent { progress: String::new(), plan: Some(plan) });
             let _ = events.send(last.map_err(Status::from)).await;
         };
@@ -118,22 +120,22 @@ impl Projects for Service {
     }
 
     async fn cancel(&self, request: Request<CancelRevision>) -> Result<Response<Revision>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(cancellation::cancel(&self.machines, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(cancellation::cancel(&self.machines, &requester, request).await?))
     }
 
     async fn revisions(&self, request: Request<ListRevisions>) -> Result<Response<RevisionList>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(shown::list(&self.machines, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(shown::list(&self.machines, &requester, request).await?))
     }
 
     async fn drift(&self, request: Request<GetDrift>) -> Result<Response<DeployPlan>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(shown::drift(&self.features.deployments, &self.machines, &by, &asked.project).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(shown::drift(&self.features.deployments, &self.machines, &requester, &request.project).await?))
     }
 }
 
-/// The events of a deployment, with its newest progress again after each `silence`.
+/// Streams the events of a deployment, and repeats its newest progress whenever there has been none for `silence`.
 fn never_silent(
     events: mpsc::Receiver<Result<DeployEvent, Status>>,
     silence: Duration,
@@ -162,6 +164,7 @@ pub fn own_api(host: &HostState, front: Front) -> OwnApi {
     })
 }
 
+/// Checks a project's record, including what it needs of this host and of the cluster's feature level.
 fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     if project.encoded_len() > PROJECT_BYTES_MAX {
         return Err(format!(
@@ -197,9 +200,9 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     }
     let routes =
         route::checked(routes, &project.machines).map_err(|(place, why)| format!("route {}: {why}", place + 1))?;
-    // An older host would serve none of the project's routes.
-    let is_newer = routes.iter().filter_map(|one| one.signature.as_ref()).any(|one| !one.is_of_level_11());
-    if is_newer && !host.directory.current().supports(ClusterFeature::WebhookSenders) {
+    // A host that does not know a scheme would serve none of the project's routes.
+    let has_new_scheme = routes.iter().filter_map(|one| one.signature.as_ref()).any(|one| !one.is_of_level_11());
+    if has_new_scheme && !host.directory.current().supports(ClusterFeature::WebhookSenders) {
         return Err("the schemes svix, slack and twilio need all hosts to run this version: finish the upgrade first"
             .to_owned());
     }

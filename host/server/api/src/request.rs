@@ -31,14 +31,14 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 }
 
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
-/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown method,
-/// which has no message.
+/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown
+/// method, which has no message.
 pub fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
     // The host's own refusals have details, and need not be decoded.
-    let is_own = response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
-    let Some(status) = (!is_own).then(|| Status::from_header_map(response.headers())).flatten() else {
+    if response.headers().contains_key(Status::GRPC_STATUS_DETAILS) {
         return response;
-    };
+    }
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
     if status.code() == Code::Unimplemented && status.message().is_empty() {
         let message = concat!("this service has no such method in Telegraft ", env!("CARGO_PKG_VERSION"));
         return Status::from(Refusal::new(Cause::NotServed, message)).into_http();
@@ -60,10 +60,10 @@ pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
 }
 
 /// Replaces the time limit of a call.
-pub fn set_timeout(headers: &mut HeaderMap, left: Duration) {
+pub fn set_timeout(headers: &mut HeaderMap, time_left: Duration) {
     /// The largest number in `grpc-timeout`.
     const MAX: u128 = 99_999_999;
-    let text = match left.as_millis() {
+    let text = match time_left.as_millis() {
         millis @ ..=MAX => format!("{millis}m"),
         millis => format!("{}S", (millis / 1000).min(MAX)),
     };

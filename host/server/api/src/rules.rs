@@ -1,5 +1,5 @@
-//! `telegraft.v1.Settings`, `Destinations` and `Secrets`. For the last two, `checks::guard` has checked the permissions, which are
-//! those of the whole cluster.
+//! `telegraft.v1.Settings`, `Destinations` and `Secrets`. For the last two, `checks::guard` has checked the
+//! permissions, which are those of the whole cluster.
 
 use telegraft_directory::Permission;
 use telegraft_proto::{
@@ -20,34 +20,34 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Settings for Service {
     async fn get(&self, request: Request<GetSettings>) -> Result<Response<SettingList>, Status> {
-        let machine = self.inspected(request, |asked| asked.machine).await?;
-        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        let machine = self.inspected(request, |request| request.machine).await?;
+        let _permit = self.host.ports.bounds.begin_inspection().await?;
         Ok(Response::new(settings::of_machine(&machine)?))
     }
 
     async fn change(&self, request: Request<ChangeSettings>) -> Result<Response<SettingList>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(settings::change(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(settings::change(&machine, &requester, request).await?))
     }
 
     async fn get_of_prefix(&self, request: Request<GetPrefixSettings>) -> Result<Response<SettingList>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(settings::of_prefix(&self.machines, &by, &asked.machines).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(settings::of_prefix(&self.machines, &requester, &request.machines).await?))
     }
 
     async fn change_of_prefix(
         &self,
         request: Request<ChangePrefixSettings>,
     ) -> Result<Response<ChangedPrefixSettings>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(settings::change_prefix(&by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(settings::change_prefix(&requester, request).await?))
     }
 
     async fn wait(&self, request: Request<AwaitSettings>) -> Result<Response<AwaitedSettings>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Machines, &asked.machine)?;
-        settings::until_taken(&self.machines, &by, asked).await?;
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Machines, &request.machine)?;
+        settings::until_taken(&self.machines, &requester, request).await?;
         Ok(Response::new(AwaitedSettings {}))
     }
 }
@@ -55,19 +55,20 @@ impl Settings for Service {
 #[tonic::async_trait]
 impl Destinations for Service {
     async fn allow(&self, request: Request<Destination>) -> Result<Response<Destination>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(rules::allow(&by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(rules::allow(&requester, request).await?))
     }
 
     async fn remove(&self, request: Request<Destination>) -> Result<Response<Destination>, Status> {
-        let (by, Destination { machines, pattern, .. }) = self.open(request);
-        let pattern = rules::disallow(&by, machines.clone(), &pattern).await?;
+        let (requester, Destination { machines, pattern, .. }) = self.open(request);
+        let pattern = rules::disallow(&requester, machines.clone(), &pattern).await?;
         Ok(Response::new(Destination { machines, pattern, networks: Vec::new() }))
     }
 
     async fn list(&self, request: Request<ListDestinations>) -> Result<Response<DestinationList>, Status> {
-        let (by, asked) = self.open(request);
-        let listed = rules::list(&self.machines, &by, (RuleKind::Destination, &asked.machines), rules::destination);
+        let (requester, request) = self.open(request);
+        let listed =
+            rules::list(&self.machines, &requester, RuleKind::Destination, &request.machines, rules::destination);
         Ok(Response::new(DestinationList { destinations: listed.await? }))
     }
 }
@@ -75,26 +76,26 @@ impl Destinations for Service {
 #[tonic::async_trait]
 impl Secrets for Service {
     async fn set(&self, request: Request<NewSecret>) -> Result<Response<Secret>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(rules::set_secret(&self.machines, &self.features.calls.keys, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(rules::set_secret(&self.machines, &self.features.calls.keys, &requester, request).await?))
     }
 
     async fn remove(&self, request: Request<RemoveSecret>) -> Result<Response<RemovedSecret>, Status> {
-        let (by, RemoveSecret { machines, name }) = self.open(request);
-        rules::remove_secret(&by, machines, name).await?;
+        let (requester, RemoveSecret { machines, name }) = self.open(request);
+        rules::remove_secret(&requester, machines, name).await?;
         Ok(Response::new(RemovedSecret {}))
     }
 
     async fn list(&self, request: Request<ListSecrets>) -> Result<Response<SecretList>, Status> {
-        let (by, asked) = self.open(request);
-        let listed = rules::list(&self.machines, &by, (RuleKind::Secret, &asked.machines), rules::secret);
+        let (requester, request) = self.open(request);
+        let listed = rules::list(&self.machines, &requester, RuleKind::Secret, &request.machines, rules::secret);
         Ok(Response::new(SecretList { secrets: listed.await? }))
     }
 
     async fn reencrypt(&self, request: Request<ReencryptSecrets>) -> Result<Response<SecretList>, Status> {
-        let (by, _) = self.open(request);
+        let (requester, _) = self.open(request);
         Ok(Response::new(SecretList {
-            secrets: rules::reencrypt(&self.machines, &self.features.calls.keys, &by).await?,
+            secrets: rules::reencrypt(&self.machines, &self.features.calls.keys, &requester).await?,
         }))
     }
 }

@@ -49,19 +49,24 @@ impl Service {
     }
 
     /// Finds a machine for a caller that has the permission for it.
-    pub async fn named(&self, by: &Requester<'_>, permission: Permission, machine: &str) -> Result<Named, Refusal> {
-        by.permit(permission, machine)?;
+    pub async fn named(
+        &self,
+        requester: &Requester<'_>,
+        permission: Permission,
+        machine: &str,
+    ) -> Result<Named, Refusal> {
+        requester.permit(permission, machine)?;
         self.machines.named(machine).await
     }
 
     /// Finds the machine that a request inspects. For a linearizable one, waits until this host's replica is current.
     pub async fn inspected<T>(&self, request: Request<T>, name: fn(T) -> String) -> Result<Named, Refusal> {
-        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &name(asked)).await?;
+        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|value| value == "linearizable");
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Inspect, &name(request)).await?;
         if catches_up {
             machine.check_not_halted()?;
-            machine.until_current(by.deadline()).await?;
+            machine.until_current(requester.deadline()).await?;
             machine.check_name()?;
         }
         Ok(machine)

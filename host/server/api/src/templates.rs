@@ -11,17 +11,17 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Templates for Service {
     async fn set(&self, request: Request<SetTemplate>) -> Result<Response<ChangedTemplate>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(templates::set(&self.machines, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(templates::set(&self.machines, &requester, request).await?))
     }
 
     async fn list(&self, request: Request<ListTemplates>) -> Result<Response<TemplateList>, Status> {
-        let (by, _) = self.open(request);
-        Ok(Response::new(TemplateList { templates: templates::list(&self.machines, &by).await? }))
+        let (requester, _) = self.open(request);
+        Ok(Response::new(TemplateList { templates: templates::list(&self.machines, &requester).await? }))
     }
 
     async fn drop(&self, request: Request<DropTemplate>) -> Result<Response<Template>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(templates::remove(&self.machines, &by, asked.machines).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(templates::remove(&self.machines, &requester, request.machines).await?))
     }
 }

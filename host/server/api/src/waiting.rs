@@ -80,11 +80,11 @@ impl Waiting {
         let refuse = move || ready(refusing.refusal());
         let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard);
         let router = router.fallback(refuse);
-        let told = service.newcomer.clone();
+        let newcomer_for_health = service.newcomer.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
             get(move || {
-                let why = format!("not ready: {}\n", told.why());
+                let why = format!("not ready: {}\n", newcomer_for_health.why());
                 async move { (StatusCode::SERVICE_UNAVAILABLE, why) }
             }),
         );

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     first::{self, Missed},
-    stream::{self, Replies},
+    stream::{self, Replies, StreamContext},
 };
 use crate::{
     checks::{
@@ -64,13 +64,14 @@ impl Telegraft for ClientService {
         let principal = who.actor().unwrap_or_default().principal;
         let machine = match self.machines.named_for_calls(name).await {
             Ok(machine) => machine,
-            // Clients ask before they write. The log that their first write begins has no entries yet.
+            // Clients locate a machine before they write. If a first write would create it, the reply is an empty
+            // location.
             Err(unknown) => {
                 self.machines.permit_first_write(&who, name, unknown)?;
                 return Ok(Response::new(MachineLocation { principal, ..MachineLocation::default() }));
             }
         };
-        // The index of a host that the others refuse may be from another cluster's log.
+        // A host that the other hosts refuse must not give out its index, which may be from another cluster's log.
         machine.reads.check_member()?;
         let leader = machine.host.client_address(machine.group.leader());
         let index = machine.group.positions.commit.get();
@@ -81,14 +82,9 @@ impl Telegraft for ClientService {
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
         let renewal = request.extensions().get().cloned();
-        let held = Held::of(&request)?;
-        let named = naming::in_metadata(request.metadata().as_ref())?.to_owned();
-        Ok(Response::new(stream::serve(
-            (self.machines.clone(), named),
-            renewal,
-            held,
-            request.into_inner(),
-            self.stopped.clone(),
-        )))
+        let memory = Held::of(&request)?;
+        let metadata_machine = naming::in_metadata(request.metadata().as_ref())?.to_owned();
+        let context = StreamContext { machines: self.machines.clone(), metadata_machine, renewal, memory };
+        Ok(Response::new(stream::serve(context, request.into_inner(), self.stopped.clone())))
     }
 }

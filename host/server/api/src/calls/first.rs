@@ -1,5 +1,5 @@
-//! A write whose machine was not found. If it is the first one of a template's machine, the machine is created, and the write
-//! goes to a host that has it. No other write comes here.
+//! Handles a write whose machine was not found. If a template covers the machine's name, the write is a *first write*:
+//! the machine is created, and the write goes to a host that has it. Any other such write is refused.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::forward::forward;
 
-/// A write, and how it has arrived.
+/// A write whose machine was not found, and how it has arrived.
 pub struct Missed {
     /// The write.
     pub call: WriteCall,
@@ -43,9 +43,9 @@ pub fn may_be_first(machines: &Machines, name: &str) -> bool {
     directory.creating_template(name).is_some() && directory.machine(name).is_none_or(|record| record.takes_module)
 }
 
-/// Has a first write applied. Any other one gets its refusal.
-pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Status> {
-    let Missed { call, refusal, who, is_forwarded, timeout, weight } = missed;
+/// Applies a first write, and creates its machine unless that exists by now. Any other write fails with its `refusal`.
+pub async fn write(machines: &Machines, write: Missed) -> Result<CallReply, Status> {
+    let Missed { call, refusal, who, is_forwarded, timeout, weight } = write;
     let host = &machines.shared().host;
     let name = &call.machine;
     if !may_be_first(machines, name) {
@@ -59,27 +59,28 @@ pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Sta
         Some(record) => (matches!(refusal.cause, Cause::NoSuchTarget | Cause::NotCaughtUp), record),
         None => (true, create(machines, &who, &call, refusal, deadline).await?),
     };
-    let left = || Some(deadline.saturating_duration_since(Instant::now()));
+    let time_left = || Some(deadline.saturating_duration_since(Instant::now()));
     if !has_replica(&record, host.id())
         && !is_forwarded
         && let Some(peer) = machines.toward_leader(name, false)
     {
-        return forward(machines, peer, (who, weight), stream_call::Call::Write(call), left()).await;
+        return forward(machines, peer, who, weight, stream_call::Call::Write(call), time_left()).await;
     }
     let machine = loop {
         match machines.named_for_calls(name).await {
-            // Many machines that are created at once take turns to start.
+            // Machines that are created at the same time start one after the other, so a new one may not run yet.
             Err(Refusal { cause: Cause::Stopping, .. })
                 if is_new && machines.will_run(record.group) && Instant::now() < deadline =>
             {
                 tokio::task::yield_now().await;
             }
-            found => break found?,
+            result => break result?,
         }
     };
-    Ok(machine.write(call, caller, left(), weight).await?)
+    Ok(machine.write(call, caller, time_left(), weight).await?)
 }
 
+/// Checks a first write, and creates its machine. `unknown` is the refusal for a machine that does not exist.
 async fn create(
     machines: &Machines,
     who: &Who,
@@ -91,7 +92,8 @@ async fn create(
     check_form(&machines.shared().host, &call.method, call.payload.len())?;
     check_session(&call.client_id, call.request_id)?;
     if !call.origin.is_empty() {
-        // The dropped machine may have applied this write. A client that knows better starts over, without an origin.
+        // A call with an origin was meant for an earlier machine of this name, which may have applied it before it was
+        // dropped. A client that wants a new machine starts over, without an origin.
         let message =
             "the call's index belongs to a machine that no longer has this name, so the call creates no new one";
         return Err(Refusal::new(Cause::OtherOrigin, message)

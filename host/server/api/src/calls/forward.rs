@@ -1,5 +1,5 @@
-//! Forwards a single call that this host has read already: one of a stream, whose calls may be for different machines, or a
-//! first write. `relay` forwards all others as they are.
+//! Forwards a single call that this host has decoded already: a call of a stream, whose calls may be for different
+//! machines, or a first write. `relay` forwards all other calls without decoding them.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -21,7 +21,8 @@ use crate::relay::{outgoing, shared};
 pub async fn forward(
     machines: &Machines,
     first: Arc<PeerState>,
-    (who, weight): (Who, Weight),
+    who: Who,
+    weight: Weight,
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
@@ -33,6 +34,8 @@ pub async fn forward(
     Failover::new(machines, name, effect, timeout).run(first, send).await
 }
 
+/// Makes one attempt at one host. A write tries the stream that relayed writes share, before it gets a gRPC call of its
+/// own.
 async fn send_once(
     machines: &Machines,
     attempt: Attempt,
@@ -42,7 +45,7 @@ async fn send_once(
 ) -> Result<CallReply, Status> {
     let Attempt { peer, timeout, .. } = attempt;
     if let Call::Write(write) = &call
-        && let Some(answer) = shared::write(machines, &peer, (&who, weight), write, timeout).await
+        && let Some(answer) = shared::write(machines, &peer, &who, weight, write, timeout).await
     {
         return Ok(answer?);
     }

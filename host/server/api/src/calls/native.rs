@@ -21,7 +21,7 @@ use crate::{
     checks::admission::{account_of, arrived},
     codec::{
         compression::{Compression, compress_replies},
-        metadata::{consistency, response, text, write_call},
+        metadata::{ReadConsistency, consistency, response, text, write_call},
         unary,
     },
     events::subscriptions::{Form, POSITION_METADATA, respond},
@@ -49,13 +49,16 @@ impl NativeService {
             Err(failed) => return failed,
         };
         let response = self.answer(method, request).await.map_or_else(Status::into_http, unary::response);
-        let response = match compression.filter(|_| !response.headers().contains_key(POSITION_METADATA)) {
-            Some((compression, account)) => compress_replies(response, compression, account),
-            None => response,
+        // The response to a subscription does not have its body yet: `events::delivery` adds that later.
+        let is_subscription = || response.headers().contains_key(POSITION_METADATA);
+        let response = match compression {
+            Some((compression, account)) if !is_subscription() => compress_replies(response, compression, account),
+            _ => response,
         };
         response.map(axum::body::Body::new)
     }
 
+    /// Runs a method as a subscription, a read or a write, whichever the machine's active module declares it to be.
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let weight = arrived(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata().as_ref());
@@ -77,21 +80,21 @@ impl NativeService {
         }
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
-            let end = timeout.and_then(|time| Instant::now().checked_add(time));
+            let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
             let call = OfMethod { method, request: request.into_inner(), after: None, caller };
             let (subscriber, field) = Box::pin(call.subscribe(&self.subscriptions, &calls, timeout, weight)).await?;
             calls.check_name()?;
-            return Ok(respond(subscriber, Form::Payloads(field), end));
+            return Ok(respond(subscriber, Form::Payloads(field), deadline));
         }
         let machine = machine.to_owned();
         let reply = if is_query {
-            let (consistency, min_index, origin) = consistency(request.metadata())?;
+            let ReadConsistency { consistency, min_index, origin } = consistency(request.metadata())?;
             let origin = origin.to_owned();
             let payload = request.into_inner();
             let call = ReadCall { machine, method, payload, consistency: consistency.into(), min_index, origin };
             calls.query(call, caller, timeout, weight).await?
         } else {
-            let call = write_call((machine, method), request.metadata(), request.get_ref().clone())?;
+            let call = write_call(machine, method, request.metadata(), request.get_ref().clone())?;
             drop(request);
             calls.write(call, caller, timeout, weight).await?
         };
@@ -108,15 +111,16 @@ impl NativeService {
         weight: Weight,
     ) -> Result<CallReply, Status> {
         let machines = &*self.machines;
-        let awaited = if may_be_first(machines, &machine) { machines.of_template(&machine).await? } else { None };
-        if awaited.is_none_or(|awaited| awaited.service.is_query(&method) != Some(false)) {
+        let template = if may_be_first(machines, &machine) { machines.of_template(&machine).await? } else { None };
+        let is_first_write = template.is_some_and(|template| template.service.is_query(&method) == Some(false));
+        if !is_first_write {
             return Err(refusal.into());
         }
         let who = Who::of(request.extensions());
         let headers = request.metadata().as_ref();
         let is_forwarded = is_introduced(headers);
         let timeout = timeout(headers);
-        let call = write_call((machine, method), request.metadata(), request.get_ref().clone())?;
+        let call = write_call(machine, method, request.metadata(), request.get_ref().clone())?;
         first::write(machines, Missed { call, refusal, who, is_forwarded, timeout, weight }).await
     }
 }

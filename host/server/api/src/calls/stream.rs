@@ -1,8 +1,8 @@
 //! `ClientStream`: many calls in one stream (docs/clients/streams.md). Owns the limits of a stream, and how it ends.
 //!
-//! One task runs all calls of a stream. It keeps running them while the client reads no replies, so they never hold on to
-//! anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a machine that
-//! is dropped, replaced, rebuilt or moved.
+//! One task runs all calls of a stream. It keeps running them while the client reads no replies, so they never hold on
+//! to anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a
+//! machine that is dropped, replaced, rebuilt or moved.
 
 use std::{
     future::poll_fn,
@@ -46,14 +46,16 @@ use crate::{
     request::{call_failure, oversize},
 };
 
-/// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of
-/// the log.
+/// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches
+/// of the log.
 const CALLS_MAX: usize = 1_024;
 /// Size of these calls and replies at which a stream is no longer read, in bytes.
 const BYTES_MAX: usize = 16 << 20;
-/// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of reads.
+/// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of
+/// reads.
 const READ_BYTES: usize = BYTES_MAX / 128;
-/// Time of reading calls after which other tasks, such as Raft's, get the thread. Small messages may inflate to large calls.
+/// How long the task may read calls before it yields to other tasks, such as Raft's. Reading can take long, because
+/// small compressed messages may inflate to large calls.
 const TURN_MAX: Duration = Duration::from_millis(1);
 /// Interval of the checks for a client that reads none of its waiting replies.
 const UNREAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -64,23 +66,28 @@ pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
 /// Replies that were ready together. The transport sends them in one frame.
 type Batch = Vec<Result<StreamReply, Status>>;
 
-/// Serves a stream until the client ends it or the host stops. Without a `renewal`, the client is anonymous. `named` is
-/// the machine in the stream's metadata, or empty.
-pub fn serve(
-    (machines, named): (Arc<Machines>, String),
-    renewal: Option<Renewal>,
-    held: Held,
-    calls: Streaming<StreamCall>,
-    stopped: Stopped,
-) -> Replies {
+/// What all calls of one stream have in common.
+pub struct StreamContext {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// The machine that the stream's metadata names, or empty.
+    pub metadata_machine: String,
+    /// Authenticates the client again for each call. `None` if the client is anonymous.
+    pub renewal: Option<Renewal>,
+    /// The memory that the stream holds of its connection's account.
+    pub memory: Held,
+}
+
+/// Serves a stream until the client ends it or the host stops.
+pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: Stopped) -> Replies {
     let (replies, batches) = mpsc::channel(1);
-    let outbox =
-        Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), held.account().empty_charge());
+    let charge = context.memory.account().empty_charge();
+    let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), charge);
     let filled = outbox.clone();
     let watched = outbox.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn(Context::current().around(async move {
-        let answer = |call| answer(&machines, &named, renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
+        let answer = |call| answer(&context, call).map(|reply| filled.add(reply));
         run(calls, answer, replies, stopped, TURN_MAX).await;
     }));
     tasks.spawn(async move {
@@ -92,7 +99,8 @@ pub fn serve(
     outbox.into_replies(tasks)
 }
 
-/// The replies that the transport has not taken. It does not poll while the client does not read, so a task must free them.
+/// The replies that the transport has not taken yet. The transport does not poll a stream whose client does not read,
+/// so a separate task has to notice that, and free the replies.
 #[derive(Clone)]
 struct Outbox(Arc<Mutex<Waiting>>);
 
@@ -100,6 +108,7 @@ struct Waiting {
     replies: Replies,
     /// The memory of the replies.
     charge: Charge,
+    /// The numbers of replies that were added, and that the transport has taken.
     answered: u64,
     taken: u64,
     /// Whether replies waited at the last check, and none was taken since.
@@ -113,41 +122,42 @@ impl Outbox {
 
     /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
     fn add(&self, mut reply: StreamReply) -> StreamReply {
-        let mut waiting = self.0.lock();
+        let mut state = self.0.lock();
         let bytes = reply.encoded_len() as u64;
-        waiting.answered += 1;
+        state.answered += 1;
         if bytes <= CALL_BYTES {
-            waiting.charge.force(bytes);
-        } else if let Err(refusal) = waiting.charge.grow(bytes) {
+            state.charge.force(bytes);
+        } else if let Err(refusal) = state.charge.grow(bytes) {
             reply.outcome = Some(failure(&Refusal::of_dropped_reply(refusal).into()));
-            waiting.charge.force(reply.encoded_len() as u64);
+            state.charge.force(reply.encoded_len() as u64);
         }
         reply
     }
 
-    /// Replaces the replies by an error if some have waited since the last call, and none was taken.
+    /// Runs periodically. Replaces all replies by an error if some were waiting at the last check, and none was taken
+    /// since.
     fn end_if_unread(&self) {
-        let mut waiting = self.0.lock();
-        if waiting.is_stalled {
+        let mut state = self.0.lock();
+        if state.is_stalled {
             let seconds = UNREAD_INTERVAL.as_secs();
             let message = format!("no reply was read for {seconds} s: the calls without one may have been applied");
-            waiting.replies = stream::iter([Err(Refusal::new(Cause::Deadline, message).into())]).boxed();
-            waiting.charge.shrink(u64::MAX);
+            state.replies = stream::iter([Err(Refusal::new(Cause::Deadline, message).into())]).boxed();
+            state.charge.shrink(u64::MAX);
         }
-        waiting.is_stalled = waiting.answered > waiting.taken;
+        state.is_stalled = state.answered > state.taken;
     }
 
     /// The stream for the transport. `tasks` end when it is dropped.
     fn into_replies(self, tasks: JoinSet<()>) -> Replies {
         Box::pin(stream::poll_fn(move |context| {
             let _owned = &tasks;
-            let mut waiting = self.0.lock();
-            let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
+            let mut state = self.0.lock();
+            let reply = std::task::ready!(state.replies.poll_next_unpin(context));
             if let Some(Ok(reply)) = &reply {
-                waiting.charge.shrink(reply.encoded_len() as u64);
+                state.charge.shrink(reply.encoded_len() as u64);
             }
-            waiting.taken += 1;
-            waiting.is_stalled = false;
+            state.taken += 1;
+            state.is_stalled = false;
             Poll::Ready(reply)
         }))
     }
@@ -159,28 +169,31 @@ async fn run<F: Future<Output = StreamReply>>(
     answer: impl Fn(StreamCall) -> F,
     replies: mpsc::Sender<Batch>,
     mut stopped: Stopped,
-    turn_max: Duration,
+    time_slice: Duration,
 ) {
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0;
     let mut ready = Batch::new();
     let mut ready_bytes = 0;
     let mut stopped = pin!(stopped.changed());
-    let mut gone = pin!(replies.closed());
+    let mut client_gone = pin!(replies.closed());
+    // Set once no more calls are read, to the status with which the stream ends after the remaining replies.
     let mut end: Option<Result<(), Status>> = None;
-    let mut turn: Option<Instant> = None;
+    // Since when this task has been reading calls without giving up the thread.
+    let mut busy_since: Option<Instant> = None;
     while end.is_none() || !running.is_empty() || !ready.is_empty() {
         let has_room = running.len() + ready.len() < CALLS_MAX && running_bytes + ready_bytes < BYTES_MAX;
         tokio::select! {
             biased;
-            // Otherwise the runtime interrupts a large batch, and all its other calls are polled in vain.
+            // Without `unconstrained`, tokio's budget would interrupt a large batch, and its other calls would be
+            // polled in vain.
             Some((reply, bytes)) = unconstrained(running.next()) => {
                 running_bytes -= bytes;
                 ready_bytes += StreamReply::encoded_len(&reply);
                 ready.push(Ok(reply));
             }
-            Ok(place) = replies.reserve(), if !ready.is_empty() => {
-                place.send(std::mem::take(&mut ready));
+            Ok(permit) = replies.reserve(), if !ready.is_empty() => {
+                permit.send(std::mem::take(&mut ready));
                 ready_bytes = 0;
             }
             _ = &mut stopped, if end.is_none() => {
@@ -192,17 +205,18 @@ async fn run<F: Future<Output = StreamReply>>(
                     let bytes = counted_bytes(&call);
                     running_bytes += bytes;
                     running.push(answer(call).map(move |reply| (reply, bytes)));
-                    if turn.get_or_insert_with(Instant::now).elapsed() >= turn_max {
+                    if busy_since.get_or_insert_with(Instant::now).elapsed() >= time_slice {
                         yield_now().await;
-                        turn = Some(Instant::now());
+                        busy_since = Some(Instant::now());
                     }
                 }
                 Some(Err(status)) => end = Some(Err(oversize(&status).unwrap_or(status))),
                 None => end = Some(Ok(())),
             },
-            () = &mut gone => return,
-            // Reached only if nothing is ready, so that the task gives up the thread.
-            () = poll_fn(|_| { turn = None; Poll::<()>::Pending }) => {}
+            () = &mut client_gone => return,
+            // This branch never completes. It is polled only if nothing else is ready, when the task gives up the
+            // thread.
+            () = poll_fn(|_| { busy_since = None; Poll::<()>::Pending }) => {}
         }
     }
     if let Some(Err(status)) = end {
@@ -211,19 +225,14 @@ async fn run<F: Future<Output = StreamReply>>(
     }
 }
 
+/// The size with which a running call counts against [`BYTES_MAX`].
 fn counted_bytes(call: &StreamCall) -> usize {
     call.encoded_len().max(if matches!(call.call, Some(Call::Read(_))) { READ_BYTES } else { 0 })
 }
 
-async fn answer(
-    machines: &Machines,
-    named: &str,
-    renewal: Option<&Renewal>,
-    held: &Held,
-    StreamCall { id, timeout_ms, call }: StreamCall,
-) -> StreamReply {
+async fn answer(context: &StreamContext, StreamCall { id, timeout_ms, call }: StreamCall) -> StreamReply {
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match carry_out((machines, named), renewal, held, call, timeout).await {
+    let outcome = match carry_out(context, call, timeout).await {
         Ok(reply) => Outcome::Reply(reply),
         Err(status) => failure(&status),
     };
@@ -234,21 +243,21 @@ fn failure(status: &Status) -> Outcome {
     Outcome::Failure(call_failure(status))
 }
 
+/// Checks one call of a stream, and runs it here or forwards it to another host.
 async fn carry_out(
-    (machines, named): (&Machines, &str),
-    renewal: Option<&Renewal>,
-    held: &Held,
+    context: &StreamContext,
     call: Option<Call>,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
+    let StreamContext { machines, metadata_machine, renewal, memory } = context;
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
-    let _charge = held.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
+    let _charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
     let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
-    if naming::agreed(named, machine)? != machine {
-        named.clone_into(machine);
+    if naming::agreed(metadata_machine, machine)? != machine {
+        metadata_machine.clone_into(machine);
     }
-    held.detach(payload);
-    let weight = held.account().weight();
+    memory.detach(payload);
+    let weight = memory.account().weight();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
     machines.check_directory()?;
     let who = match renewal {
@@ -264,7 +273,7 @@ async fn carry_out(
         }
         .or_else(|| machines.around_broken_replica(machine))
     {
-        return forward(machines, peer, (who, weight), call, timeout).boxed().await;
+        return forward(machines, peer, who, weight, call, timeout).boxed().await;
     }
     Ok(match (machines.named_for_calls(machine).await, call) {
         (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,
@@ -284,8 +293,8 @@ mod tests {
     use super::*;
     use telegraft_server_transport::connections::Port;
 
-    /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how many
-    /// have begun when all finish.
+    /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how
+    /// many have begun when all finish.
     fn begun_without_reading(call: Call, reply_bytes: usize) -> (usize, usize) {
         let begun = Cell::new(0);
         let finished = Cell::new(0);

@@ -1,7 +1,7 @@
 //! The check that every call to the client port passes first. Owns the permission that each method needs.
 //!
-//! It authenticates the caller, and refuses one that lacks the method's permission for every machine, before the request is
-//! read. A method about one machine checks again when it has read the machine's name.
+//! It authenticates the caller, and refuses one that lacks the method's permission for every machine, before the
+//! request is read. A method about one machine checks again when it has read the machine's name.
 
 use axum::{
     extract::{Request, State},
@@ -114,36 +114,39 @@ fn need(path: &str) -> Need {
     }
 }
 
-/// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.
+/// Checks a call, and adds its caller, a [`Who`], to its extensions.
+///
+/// For a call that may become a subscription, this returns the credentials that this host has verified, so that the
+/// stream can end when they do. Returns `None` for other calls, and if this host has not
+/// examined any credentials.
 pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven>, Refusal> {
-    let need = need(request.uri().path());
-    if need == Need::Public {
+    let requirement = need(request.uri().path());
+    if requirement == Need::Public {
         return Ok(None);
     }
     let mut proven = None;
-    // Only the peer port, routes and deployments add this before the guard sees a call.
+    // A call has its caller already if another host has relayed it, or if this host makes it for a route or a
+    // deployment.
     let who = if let Some(forwarded) = request.extensions_mut().get_mut::<Who>() {
         guard.confirm_roles(forwarded).await?;
         forwarded.clone()
     } else {
         let remote = request.extensions().get::<Remote>();
         let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));
-        if !guard.settings().required
-            && credentials.is_empty()
-            && matches!(need, Need::Call(_) | Need::OfModule | Need::Stream | Need::Watch)
-        {
+        let is_application_call = matches!(requirement, Need::Call(_) | Need::OfModule | Need::Stream | Need::Watch);
+        if !guard.settings().required && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
-        if need == Need::Stream {
+        if requirement == Need::Stream {
             request.extensions_mut().insert(guard.renewal(credentials));
-        } else if matches!(need, Need::OfModule | Need::Watch) {
+        } else if matches!(requirement, Need::OfModule | Need::Watch) {
             proven = Some(guard.proven(credentials, who.clone()));
         }
         request.extensions_mut().insert(who.clone());
         who
     };
-    let (permission, scope) = match need {
+    let (permission, scope) = match requirement {
         Need::Public | Need::Valid => return Ok(None),
         Need::OfModule => {
             let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
@@ -164,7 +167,8 @@ pub async fn without_cluster(
 ) -> Result<Response, Refusal> {
     let has_token = Credentials::of(request.headers(), None).has_created_token();
     match admit(&guard, &mut request).await {
-        // Its holder must not conclude that the token is wrong.
+        // Created tokens are in the directory, so this host cannot check one. Its holder must not conclude that it is
+        // wrong.
         Err(_) if guard.settings().required && has_token => Err(Refusal::new(
             Cause::NoCluster,
             "this host is starting or belongs to no cluster yet, so it knows only the admins in its configuration",

@@ -1,5 +1,5 @@
-//! What a client's call passes before a service sees it: the bounds (`admission`), the permission that it needs (`guard`), and
-//! the machine that it is for (`naming`).
+//! What a client's call passes before a service sees it: the bounds (`admission`), the permission that it needs
+//! (`guard`), and the machine that it is for (`naming`).
 
 pub mod admission;
 pub mod guard;

@@ -1,5 +1,5 @@
-//! Which machine a call is for. A call names it in the metadata `telegraft-machine`, in a field of its message, or in both.
-//! Owns the rule that all of these must agree, and that `main` is meant only if there is none.
+//! Which machine a call is for. A call names it in the metadata `telegraft-machine`, in a field of its message, or in
+//! both. Owns the rule that all of these must agree, and that `main` is meant only if there is none.
 //!
 //! The name in the metadata is written into the message before a service reads it. So the host's own services, and the
 //! hosts to which a call is relayed, need look only at the field.
@@ -26,11 +26,12 @@ use crate::{
     request::{message_bytes_max, oversize},
 };
 
-/// The services of the host itself. All others belong to modules, but for reflection, which also describes these.
+/// The prefixes of the paths of the host's own services. All other calls concern a module. That includes reflection,
+/// which describes a module's services too.
 const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// The services that are not those of `main`, although their calls may name no machine.
 const WITHOUT_MACHINE: [&str; 2] = ["/grpc.reflection.", "/telegraft.internal."];
-/// The service whose messages have payloads, and their size limit.
+/// The service whose messages have payloads, and therefore the size limit for those.
 const WITH_PAYLOADS: &str = "/telegraft.v1.Telegraft/";
 /// The methods that have the name of an existing machine in the field `name`. All others have it in `machine`.
 const BY_NAME: [(&str, Use); 5] = [
@@ -52,9 +53,11 @@ enum Use {
     Replica,
     /// It is about the replica on the host that is called.
     Here,
-    /// It takes the name away from the machine, so metadata that was set for all calls must not choose it.
+    /// It drops or renames the machine, so metadata that a client has set for all its calls must not choose the
+    /// machine.
     Explicit,
-    /// It is about the host that is called, unless its field asks for a host with a replica. The metadata does not count.
+    /// It is about the host that is called, unless its field asks for a host with a replica. The metadata does not
+    /// count.
     Optional,
 }
 
@@ -103,19 +106,21 @@ pub fn agreed<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal> {
     }
 }
 
-/// Finds out which machine a call is for, and writes that into its first message. Also returns the name, which may be empty,
-/// if any replica of that machine can answer the call.
+/// Finds out which machine a call is for, and writes that name into its first message.
+///
+/// Also returns the name, if any replica of that machine can answer the call, so that the call may be forwarded. An
+/// empty name stands for `main`. `None` means that this host answers the call.
 ///
 /// # Errors
 ///
 /// Returns the response to a call that names two machines, or whose message cannot be read.
 pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, Option<String>), Response> {
-    let named = in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
+    let metadata_name = in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
     let path = request.uri().path();
-    let Some(&(field, used)) = FIELDS.get(path) else {
+    let Some(&(field, machine_use)) = FIELDS.get(path) else {
         let is_of_module = !OF_HOSTS.iter().any(|service| path.starts_with(service));
-        let has_machine = !named.is_empty() || !WITHOUT_MACHINE.iter().any(|service| path.starts_with(service));
-        return Ok((request, (is_of_module && has_machine).then_some(named)));
+        let has_machine = !metadata_name.is_empty() || !WITHOUT_MACHINE.iter().any(|service| path.starts_with(service));
+        return Ok((request, (is_of_module && has_machine).then_some(metadata_name)));
     };
     let bytes_max =
         if path.starts_with(WITH_PAYLOADS) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };
@@ -124,28 +129,35 @@ pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, O
     let explained = |status: Status| oversize(&status).unwrap_or(status);
     let first = messages.message().await.map_err(|status| explained(status).into_http())?;
     let Some(first) = first else { return Ok((Request::from_parts(head, Body::empty()), None)) };
-    let (first, name) = completed(first, (field, used), &named).map_err(|refusal| Status::from(refusal).into_http())?;
+    let (first, name) =
+        completed(first, field, machine_use, &metadata_name).map_err(|refusal| Status::from(refusal).into_http())?;
     let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));
     let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
     head.headers.remove(http::header::CONTENT_LENGTH);
-    let is_for_any_replica = used == Use::Replica || (used == Use::Optional && !name.is_empty());
+    let is_for_any_replica = machine_use == Use::Replica || (machine_use == Use::Optional && !name.is_empty());
     Ok((Request::from_parts(head, body), is_for_any_replica.then_some(name)))
 }
 
-/// The frame of a message with the machine's name in its field, and that name. `named` is the one in the metadata.
-fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(Bytes, String), Refusal> {
+/// Frames a message, with the machine's name in its field number `field`. Returns the frame and that name.
+fn completed(message: Bytes, field: u32, machine_use: Use, metadata_name: &str) -> Result<(Bytes, String), Refusal> {
     let in_field = text_field(message.clone(), field)?;
-    // The command line sends the metadata of --machine also when it renames a machine that it has made on the way.
-    let named = if used == Use::Optional || (used == Use::Explicit && !in_field.is_empty()) { "" } else { named };
-    let name = agreed(named, &in_field)?.to_owned();
+    // For a drop or a rename, the field wins over the metadata. The command line sends the metadata of --machine with
+    // every call, also when it renames a temporary machine that it has created.
+    let metadata_name = if machine_use == Use::Optional || (machine_use == Use::Explicit && !in_field.is_empty()) {
+        ""
+    } else {
+        metadata_name
+    };
+    let name = agreed(metadata_name, &in_field)?.to_owned();
     if name == in_field {
         return Ok((framed(PLAIN, &message), name));
     }
-    if used == Use::Explicit {
+    if machine_use == Use::Explicit {
         let message = format!("this method needs the machine in its field `name`, not only in `{MACHINE_METADATA}`");
         return Err(Refusal::bad_call(message));
     }
-    // Hosts of earlier releases look for the name at the beginning, and of a field that occurs twice, the last counts.
+    // The name is written before and after the message. Hosts of earlier releases look for it at the beginning, whereas
+    // protobuf takes the last occurrence of a field.
     let mut encoded = Vec::new();
     let mut frame = BytesMut::new();
     prost::encoding::string::encode(field, &name, &mut encoded);
@@ -166,7 +178,7 @@ mod tests {
         let method = &b"\x12\x03a/b"[..];
         let empty = &b"\x0a\x00"[..];
         let orders = &b"\x0a\x06orders"[..];
-        let complete = |parts: &[&[u8]], named| completed(parts.concat().into(), (1, Use::Replica), named);
+        let complete = |parts: &[&[u8]], named| completed(parts.concat().into(), 1, Use::Replica, named);
         for (parts, named) in [
             (&[method][..], "orders"),
             (&[method, empty], "orders"),

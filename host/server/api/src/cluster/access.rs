@@ -1,5 +1,5 @@
-//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `checks::guard` has checked
-//! the permissions, which are those of the whole cluster.
+//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `checks::guard` has
+//! checked the permissions, which are those of the whole cluster.
 
 use bytes::Bytes;
 use telegraft_directory::{BUILT_IN_ROLES, ClusterFeature, USER_BYTES_MAX};
@@ -44,39 +44,39 @@ impl Access for Service {
     }
 
     async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {
-        let (by, asked) = self.open(request);
-        let (token, record) = by.create_token(asked).await?;
+        let (requester, request) = self.open(request);
+        let (token, record) = requester.create_token(request).await?;
         Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
     }
 
     async fn rotate_token(&self, request: Request<TokenRotation>) -> Result<Response<CreatedToken>, Status> {
-        let (by, asked) = self.open(request);
-        let level = self.machines.current_directory(by.deadline()).await?.level;
-        let (token, record) = by.rotate_token(asked, level).await?;
+        let (requester, request) = self.open(request);
+        let level = self.machines.current_directory(requester.deadline()).await?.level;
+        let (token, record) = requester.rotate_token(request, level).await?;
         Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
     }
 
     async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (by, asked) = self.open(request);
-        let kind = kind(asked.kind())?;
-        let AccessEntry { name, grants, permissions, public_key: key, .. } = asked;
+        let (requester, request) = self.open(request);
+        let kind = kind(request.kind())?;
+        let AccessEntry { name, grants, permissions, public_key: key, .. } = request;
         let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, ..AccessRecord::default() };
-        by.set_access(record).await?;
+        requester.set_access(record).await?;
         Ok(Response::new(AccessChanged {}))
     }
 
     async fn remove(&self, request: Request<RemoveAccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (by, asked) = self.open(request);
-        let remove = RemoveAccess { kind: kind(asked.kind())?.into(), name: asked.name };
+        let (requester, request) = self.open(request);
+        let remove = RemoveAccess { kind: kind(request.kind())?.into(), name: request.name };
         if remove.kind() == AccessKind::Machine {
-            by.check_rules_level().await?;
+            requester.check_rules_level().await?;
         }
-        by.change_directory(Body::RemoveAccess(remove)).await?;
+        requester.change_directory(Body::RemoveAccess(remove)).await?;
         Ok(Response::new(AccessChanged {}))
     }
 
     async fn end_logins(&self, request: Request<LoginsToEnd>) -> Result<Response<AccessChanged>, Status> {
-        let (by, LoginsToEnd { project, mut principal }) = self.open(request);
+        let (requester, LoginsToEnd { project, mut principal }) = self.open(request);
         let is_test_user = self.has_test_users && (1..=USER_BYTES_MAX).contains(&principal.len());
         if principal == "*" {
             principal.clear();
@@ -84,25 +84,28 @@ impl Access for Service {
             let rule = "name a user by the id that modules see: sign-in/ and 32 hexadecimal digits";
             return Err(Refusal::bad_call(rule).into());
         }
-        by.require_feature(ClusterFeature::Logins, "logins").await?;
-        by.change_directory(Body::EndLogins(EndLogins { project, principal, only: None, time_us: now_us() })).await?;
+        requester.require_feature(ClusterFeature::Logins, "logins").await?;
+        requester
+            .change_directory(Body::EndLogins(EndLogins { project, principal, only: None, time_us: now_us() }))
+            .await?;
         Ok(Response::new(AccessChanged {}))
     }
 
     async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
         let kind = kind(request.get_ref().kind())?;
         let directory = self.host.directory.current();
-        let built_in =
-            BUILT_IN_ROLES.iter().filter(|_| kind == AccessKind::Role).map(|(name, permissions)| AccessEntry {
+        let mut entries = Vec::new();
+        if kind == AccessKind::Role {
+            entries.extend(BUILT_IN_ROLES.iter().map(|(name, permissions)| AccessEntry {
                 kind: Kind::Role.into(),
                 name: (*name).to_owned(),
                 permissions: permissions.iter().map(ToString::to_string).collect(),
                 built_in: true,
                 ..AccessEntry::default()
-            });
-        Ok(Response::new(AccessEntries {
-            entries: built_in.chain(directory.access_for_operators(kind).map(entry)).collect(),
-        }))
+            }));
+        }
+        entries.extend(directory.access_for_operators(kind).map(entry));
+        Ok(Response::new(AccessEntries { entries }))
     }
 
     async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {

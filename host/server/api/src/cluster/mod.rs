@@ -40,9 +40,9 @@ impl Cluster for Service {
         &self,
         request: Request<TransferLeadership>,
     ) -> Result<Response<TransferredLeadership>, Status> {
-        let (by, TransferLeadership { machine, to }) = self.open(request);
-        let deadline = by.deadline();
-        let machine = self.named(&by, Permission::Machines, &machine).await?;
+        let (requester, TransferLeadership { machine, to }) = self.open(request);
+        let deadline = requester.deadline();
+        let machine = self.named(&requester, Permission::Machines, &machine).await?;
         let Transferred { leader, term, previous } =
             machine.replica.transfers.transfer((to != 0).then_some(to), deadline).await?;
         Ok(Response::new(TransferredLeadership {
@@ -64,9 +64,9 @@ impl Cluster for Service {
     }
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
-        let (by, ChangeHost { host_id, change, continues }) = self.open(request);
-        let hosts = self.hosts.by(by.who.actor());
-        let deadline = by.deadline();
+        let (requester, ChangeHost { host_id, change, continues }) = self.open(request);
+        let hosts = self.hosts.by(requester.who.actor());
+        let deadline = requester.deadline();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
             Ok(WireChange::Resume) => Change::Resume,
@@ -79,22 +79,23 @@ impl Cluster for Service {
                 .into());
             }
         };
-        let left = hosts.change(host_id, change, continues, deadline).await?;
-        let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-        let waits_for = left.down.into_iter().collect();
-        let awaits_host = left.awaits_host;
+        let remaining = hosts.change(host_id, change, continues, deadline).await?;
+        let [votes_left, groups_short] =
+            [remaining.votes, remaining.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let waits_for = remaining.down.into_iter().collect();
+        let awaits_host = remaining.awaits_host;
         Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
     }
 
     async fn set_healing(&self, request: Request<Healing>) -> Result<Response<Healing>, Status> {
-        let (by, asked) = self.open(request);
-        healing::requests::pause(&self.machines, &by, asked.paused).await?;
-        Ok(Response::new(asked))
+        let (requester, request) = self.open(request);
+        healing::requests::pause(&self.machines, &requester, request.paused).await?;
+        Ok(Response::new(request))
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
-        let (by, _) = self.open(request);
-        let moving = self.hosts.by(by.who.actor()).balance(by.deadline()).await?;
+        let (requester, _) = self.open(request);
+        let moving = self.hosts.by(requester.who.actor()).balance(requester.deadline()).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }
 }

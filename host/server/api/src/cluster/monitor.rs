@@ -1,5 +1,5 @@
-//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `dev`, `machine explain`, `debug bundle` and the
-//! console.
+//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `dev`, `machine explain`, `debug bundle` and
+//! the console.
 
 use telegraft_directory::{Permission, check_machines};
 use telegraft_proto::{
@@ -31,8 +31,8 @@ const SELECTORS_MAX: usize = 256;
 #[tonic::async_trait]
 impl Monitor for Service {
     async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {
-        let (by, GetLogs { machine, cursor, limit }) = self.open(request);
-        by.permit(Permission::Inspect, &machine)?;
+        let (requester, GetLogs { machine, cursor, limit }) = self.open(request);
+        requester.permit(Permission::Inspect, &machine)?;
         let limit = page_size(limit, LINES_DEFAULT, LINES_MAX)?;
         let machine = self.machines.named_for_calls(&machine).await?;
         Ok(Response::new(LogLines {
@@ -63,8 +63,8 @@ impl Monitor for Service {
     }
 
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
-        let (by, GetEntries { machine, before, limit }) = self.open(request);
-        let named = self.named(&by, Permission::Sql, &machine).await?;
+        let (requester, GetEntries { machine, before, limit }) = self.open(request);
+        let named = self.named(&requester, Permission::Sql, &machine).await?;
         let limit = page_size(limit, entries::ENTRIES_DEFAULT, entries::ENTRIES_MAX)?;
         let entries = entries::read(named.machine.clone(), before, limit).await?;
         named.check_name()?;
@@ -72,9 +72,9 @@ impl Monitor for Service {
     }
 
     async fn explain(&self, request: Request<ExplainEntry>) -> Result<Response<Explanation>, Status> {
-        let (by, ExplainEntry { machine, index }) = self.open(request);
-        let named = self.named(&by, Permission::Sql, &machine).await?;
-        Ok(Response::new(explain::explain(named, index, by.timeout).await?))
+        let (requester, ExplainEntry { machine, index }) = self.open(request);
+        let named = self.named(&requester, Permission::Sql, &machine).await?;
+        Ok(Response::new(explain::explain(named, index, requester.timeout).await?))
     }
 
     async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
@@ -90,17 +90,19 @@ impl Monitor for Service {
         let mut page = journal::after(*cursor, &self.host.directory.current());
         page.items.retain(|JournalItem { machine, item, .. }| {
             let may = |permission| who.may(&self.host, permission, machine);
-            // A dropped machine has no name, and must not pass for `main`.
-            let is_named = !machine.is_empty() && machines.iter().any(|one| Selector(one).covers(machine));
-            match item {
-                _ if !is_named && !machines.is_empty() => false,
-                Some(Item::Line(line)) if *only_errors && line.level != "error" && line.source() != Source::Call => {
-                    false
-                }
-                Some(Item::Line(_)) => may(Permission::Inspect) || may(Permission::Sql),
-                // The messages of failures are a machine's data.
-                _ => may(Permission::Sql),
+            // A dropped machine has an empty name here, which a selector must not take for `main`.
+            let is_selected = !machine.is_empty() && machines.iter().any(|one| Selector(one).covers(machine));
+            if !is_selected && !machines.is_empty() {
+                return false;
             }
+            let Some(Item::Line(line)) = item else {
+                // The messages of failures are a machine's data.
+                return may(Permission::Sql);
+            };
+            if *only_errors && line.level != "error" && line.source() != Source::Call {
+                return false;
+            }
+            may(Permission::Inspect) || may(Permission::Sql)
         });
         Ok(Response::new(JournalPage { host_id: self.host.id(), ..page }))
     }
@@ -112,9 +114,9 @@ impl Monitor for Service {
 
 impl Service {
     /// Looks at all machines, on a thread that does not carry Raft's messages.
-    async fn aside<T: Send + 'static>(&self, look: fn(&Machines) -> T) -> Result<T, Refusal> {
+    async fn aside<T: Send + 'static>(&self, inspect: fn(&Machines) -> T) -> Result<T, Refusal> {
         let machines = self.machines.clone();
-        let seen = tokio::task::spawn_blocking(move || look(&machines)).await;
-        seen.map_err(|e| Refusal::panicked("monitoring", e))
+        let result = tokio::task::spawn_blocking(move || inspect(&machines)).await;
+        result.map_err(|e| Refusal::panicked("monitoring", e))
     }
 }

@@ -11,7 +11,8 @@ use telegraft_server_base::{
 };
 use tokio::sync::Semaphore;
 
-/// Maximum size of a message that an I/O thread works on itself, in bytes. Handing it over would cost more than the work.
+/// Maximum size of a message that an I/O thread works on itself, in bytes. Handing it over would cost more than the
+/// work.
 const INLINE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of larger messages that are worked on at a time, so that machines keep most of the processor.
 const CONCURRENT_MAX: usize = 2;
@@ -27,24 +28,24 @@ pub async fn run<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let done = if bytes <= INLINE_BYTES_MAX {
+    let result = if bytes <= INLINE_BYTES_MAX {
         catch_unwind(AssertUnwindSafe(work)).ok()
     } else {
-        let turn = TURNS.acquire().await;
+        let permit = TURNS.acquire().await;
         let work = move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         };
         tokio::task::spawn_blocking(work).await.ok()
     };
-    done.unwrap_or_else(|| {
+    result.unwrap_or_else(|| {
         let message = "the conversion of a message panicked: this is a bug in Telegraft; please report it";
         Err(Refusal::defect(message).with_applied(Applied::Unknown))
     })
 }
 
-/// Like [`run`], for a reply. It counts for its connection meanwhile, since calls can produce replies faster than they are
-/// worked on.
+/// Like [`run`], for a reply. A large reply counts for its connection while it waits, because calls can produce replies
+/// faster than they are converted.
 ///
 /// # Errors
 ///

@@ -58,12 +58,12 @@ impl Compression {
     ///
     /// Fails if this host does not have it.
     pub fn named(name: &str) -> Result<Option<Self>, Refusal> {
-        let found = Self::ALL.into_iter().find(|one| name.eq_ignore_ascii_case(one.name()));
-        if found.is_none() && !name.is_empty() && !name.eq_ignore_ascii_case("identity") {
+        let compression = Self::ALL.into_iter().find(|one| name.eq_ignore_ascii_case(one.name()));
+        if compression.is_none() && !name.is_empty() && !name.eq_ignore_ascii_case("identity") {
             let message = format!("this host does not have the compression `{name}`: use gzip, zstd or identity");
             return Err(Refusal::new(Cause::NotServed, message));
         }
-        Ok(found)
+        Ok(compression)
     }
 
     /// The preferred one of the compressions that a client accepts.
@@ -80,8 +80,8 @@ impl Compression {
         })
     }
 
-    /// The compression of the reply to a gRPC call: that of the request, if the client accepts it too. Most clients accept
-    /// gzip without being told to, so that alone is no request to spend time on it.
+    /// The compression for the reply to a gRPC call: that of the request, if the client accepts it too. Most clients
+    /// announce by default that they accept gzip, so that alone does not show that compressing is worth the time.
     pub fn of_grpc(request: &HeaderMap) -> Option<Self> {
         let used = Self::named(request.get(GRPC_ENCODING)?.to_str().ok()?).ok()??;
         used.is_in(request.get(GRPC_ACCEPT_ENCODING)?.to_str().ok()?).then_some(used)
@@ -116,7 +116,7 @@ impl Compression {
     /// Compresses a reply, if that pays. Returns the flags of its frame too.
     pub fn shrink(self, reply: Bytes) -> (u8, Bytes) {
         match (reply.len() >= REPLY_BYTES_MIN).then(|| self.compress(&reply)) {
-            Some(Ok(shrunk)) if shrunk.len() < reply.len() => (COMPRESSED, shrunk.into()),
+            Some(Ok(compressed)) if compressed.len() < reply.len() => (COMPRESSED, compressed.into()),
             _ => (PLAIN, reply),
         }
     }
@@ -147,8 +147,8 @@ pub fn compress_replies(
         let Some((mut frames, account)) = unsent else { return Ok::<_, Status>(None) };
         let Some((_, reply)) = frames.next().await? else { return Ok(Some((Frame::trailers(frames.trailers), None))) };
         let plain = reply.clone();
-        let shrunk = aside::run_for_reply(&account, reply.len(), move || Ok(compression.shrink(plain))).await;
-        let (flags, reply) = shrunk.unwrap_or((PLAIN, reply));
+        let compressed = aside::run_for_reply(&account, reply.len(), move || Ok(compression.shrink(plain))).await;
+        let (flags, reply) = compressed.unwrap_or((PLAIN, reply));
         Ok(Some((Frame::data(framed(flags, &reply)), Some((frames, account)))))
     };
     let replies = |body| stream::try_unfold(Some((Frames::new(body, usize::MAX), account)), next);

@@ -29,7 +29,8 @@ pub fn framed(flags: u8, message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Appends the frame of a message that consists of `parts`. The limits of requests and replies keep its length far below 4 GiB.
+/// Appends the frame of a message that consists of `parts`. The limits of requests and replies keep its length far
+/// below 4 GiB.
 pub fn put_frame(buffer: &mut BytesMut, flags: u8, parts: &[&[u8]]) {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     buffer.reserve(HEAD_BYTES + length);

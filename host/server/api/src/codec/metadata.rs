@@ -1,4 +1,5 @@
-//! The metadata that a call of a module's own service and its reply have instead of the fields of `WriteCall`, `ReadCall` and `CallReply`.
+//! The metadata of the calls of a module's own service, and of their replies. It stands for the fields of `WriteCall`,
+//! `ReadCall` and `CallReply`.
 
 use std::num::ParseIntError;
 
@@ -26,7 +27,8 @@ const INDEX: &str = "telegraft-index";
 
 /// The write of a method with this metadata.
 pub fn write_call(
-    (machine, method): (String, String),
+    machine: String,
+    method: String,
     metadata: &MetadataMap,
     payload: Bytes,
 ) -> Result<WriteCall, Refusal> {
@@ -39,7 +41,8 @@ pub fn write_call(
 pub fn response(reply: CallReply) -> Response<Bytes> {
     let mut response = Response::new(reply.payload);
     let mut index = MetadataValue::from(reply.index);
-    // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
+    // A sensitive value stays out of the connection's HPACK table. The index is new with almost every reply, so
+    // searching the table for it would be wasted.
     index.set_sensitive(true);
     response.metadata_mut().insert(INDEX, index);
     if let Ok(origin) = MetadataValue::try_from(Bytes::from(reply.origin)) {
@@ -85,13 +88,25 @@ fn expires_index(metadata: &MetadataMap) -> Result<(u64, &str), Refusal> {
     })
 }
 
-/// The consistency that the metadata of a read asks for, with the index of `at-least` and its origin.
-pub fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64, &str), Refusal> {
+/// How current a read must be.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ReadConsistency<'a> {
+    /// The kind of consistency.
+    pub consistency: Consistency,
+    /// For `at-least`, the index that the replica must have applied. Otherwise 0.
+    pub min_index: u64,
+    /// The origin of the machine to which `min_index` belongs, or empty.
+    pub origin: &'a str,
+}
+
+/// The consistency that the metadata of a read asks for.
+pub fn consistency(metadata: &MetadataMap) -> Result<ReadConsistency<'_>, Refusal> {
+    let without_index = |consistency| ReadConsistency { consistency, min_index: 0, origin: "" };
     match text(metadata, CONSISTENCY)? {
-        None | Some("local") => Ok((Consistency::Local, 0, "")),
-        Some("linearizable") => Ok((Consistency::Linearizable, 0, "")),
+        None | Some("local") => Ok(without_index(Consistency::Local)),
+        Some("linearizable") => Ok(without_index(Consistency::Linearizable)),
         Some(other) => match other.strip_prefix("at-least:").and_then(|index| index_and_origin(index).ok()) {
-            Some((index, origin)) => Ok((Consistency::AtLeast, index, origin)),
+            Some((min_index, origin)) => Ok(ReadConsistency { consistency: Consistency::AtLeast, min_index, origin }),
             None => Err(Refusal::bad_call(format!(
                 "the metadata `{CONSISTENCY}` must be `local`, `linearizable` or `at-least:INDEX`, not `{other}`"
             ))),
@@ -121,15 +136,19 @@ mod tests {
 
     #[test]
     fn consistency_is_read_from_metadata() {
-        assert_eq!(consistency(&metadata(&[])).unwrap(), (Consistency::Local, 0, ""));
-        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "at-least:9")])).unwrap(), (Consistency::AtLeast, 9, ""));
+        let expected = |consistency, min_index, origin| ReadConsistency { consistency, min_index, origin };
+        assert_eq!(consistency(&metadata(&[])).unwrap(), expected(Consistency::Local, 0, ""));
+        assert_eq!(
+            consistency(&metadata(&[(CONSISTENCY, "at-least:9")])).unwrap(),
+            expected(Consistency::AtLeast, 9, "")
+        );
         assert_eq!(
             consistency(&metadata(&[(CONSISTENCY, "at-least:9@a.1")])).unwrap(),
-            (Consistency::AtLeast, 9, "a.1")
+            expected(Consistency::AtLeast, 9, "a.1")
         );
         assert_eq!(
             consistency(&metadata(&[(CONSISTENCY, "linearizable")])).unwrap(),
-            (Consistency::Linearizable, 0, "")
+            expected(Consistency::Linearizable, 0, "")
         );
         assert!(consistency(&metadata(&[(CONSISTENCY, "at-least:")])).is_err());
         assert!(consistency(&metadata(&[(CONSISTENCY, "eventually")])).is_err());

@@ -1,5 +1,5 @@
-//! Messages in the bodies of requests and replies. Owns their framing (`frames`, `unary`), their `compression`, and the threads
-//! for work on large ones (`aside`).
+//! Messages in the bodies of requests and replies. Owns their framing (`frames`, `unary`), their `compression`, the
+//! `metadata` of modules' calls, and the threads for work on large messages (`offload`).
 
 pub mod aside;
 pub mod compression;

@@ -1,5 +1,5 @@
-//! Messages as bytes, which the host does not decode: the one of a call of a module's method, the one of its reply, and those
-//! of a call that is passed on.
+//! Reads and writes gRPC messages as bytes, without decoding them: the request and the reply of a module's method, and
+//! the messages of a call that is forwarded.
 
 use std::{convert::Infallible, future::ready};
 
@@ -28,7 +28,7 @@ use crate::request::taking_compressed;
 ///
 /// Returns the response to a request that cannot be read.
 pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Request<Bytes>, http::Response<Body>> {
-    // tonic reads a request only together with a call.
+    // tonic decodes a request only as part of serving it. So this serves it with a service that just keeps the request.
     let mut decoded = None;
     let take = tower::service_fn(|request| {
         decoded = Some(request);
@@ -70,7 +70,8 @@ pub fn response(reply: Response<Bytes>) -> http::Response<tonic::body::Body> {
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
     let frames = [Frame::data(framed(PLAIN, &message)), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
     let mut response = http::Response::new(tonic::body::Body::new(StreamBody::new(stream::iter(frames))));
-    (*response.headers_mut(), *response.extensions_mut()) = (metadata.into_headers(), extensions);
+    *response.headers_mut() = metadata.into_headers();
+    *response.extensions_mut() = extensions;
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }

@@ -1,6 +1,6 @@
-//! The stream of a subscription on the host that its client is connected to, whether the events come from this host or from
-//! another one. Owns that it ends with the caller's credentials, and that a client that does not read stalls no other one
-//! (see `relay::replies`).
+//! Delivers the stream of a subscription on the host that its client is connected to, whether the events come from this
+//! host or from another one. The stream ends when the caller's credentials do. A client that does not read must not
+//! stall the other clients whose streams come over the same connection between hosts (see `relay::replies`).
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -26,27 +26,32 @@ use crate::codec::frames::{Frames, put_frame};
 
 /// Size at which a frame from another host takes no further messages, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
-/// How long a stream from another host stays unread because its client is behind.
+/// How long a stream from another host may stay unread because its client is behind. Then the subscription is ended.
 const UNREAD_MAX: Duration = Duration::from_secs(2);
-/// The time of that after which the stream's window counts for the client's connection. Every client is behind for moments.
+/// How long a client may be behind before the stream's window counts for its connection. Every client is behind for
+/// moments.
 const UNCOUNTED_MAX: Duration = Duration::from_millis(100);
 
-/// Gives the response to a subscription its body. Other responses are unchanged. `revoked` waits for the end of the caller's
-/// credentials, unless another host has forwarded the call, or this one needs none.
+/// Gives the response to a subscription its body. Other responses are returned unchanged.
+///
+/// `revoked` returns a future that completes when the caller's credentials end, and a permit that is checked before
+/// each frame. It returns `None` if another host has authenticated the caller, or if the call has no credentials.
 pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     mut response: Response,
-    (host, subscriptions): (&Arc<HostState>, &Subscriptions),
+    host: &Arc<HostState>,
+    subscriptions: &Subscriptions,
     revoked: impl FnOnce() -> Option<(F, Option<Permit>)>,
     stopped: &Stopped,
 ) -> Response {
-    let Some(begins) = response.headers().get(POSITION_METADATA) else { return response };
-    let begins = position_in(begins.as_bytes()).unwrap_or(Position::end_of(0));
+    let Some(start_position) = response.headers().get(POSITION_METADATA) else { return response };
+    let start_position = position_in(start_position.as_bytes()).unwrap_or(Position::end_of(0));
     let mut response = match Streamed::take(response.extensions_mut()) {
         Some(body) => response.map(|_| body),
+        // A response without a body in its extensions comes from another host.
         None => match subscriptions.subscribers.seat(&host.ports.bounds) {
             Ok(seat) => {
                 let account = response.extensions_mut().remove::<Arc<Account>>();
-                response.map(|body| relayed(body, (host.clone(), account), seat, begins, stopped.clone()))
+                response.map(|body| relayed(body, host.clone(), account, seat, start_position, stopped.clone()))
             }
             Err(refusal) => return Status::from(refusal).into_http(),
         },
@@ -57,7 +62,8 @@ pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     response
 }
 
-/// A body that ends with a refusal as soon as there is one, or when its permit fails. Its frames must have whole messages.
+/// A body that ends with a refusal as soon as there is one, or when its permit fails. Its frames must have whole
+/// messages.
 fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, permit: Option<Permit>) -> Body {
     let next = |state: Option<(Body, BoxFuture<'static, Refusal>, Option<Permit>)>| async move {
         let (mut body, mut refusal, mut permit) = state?;
@@ -66,7 +72,8 @@ fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, pe
             refusal = &mut refusal => return Some((Ok(trailers(refusal)), None)),
             frame = body.frame() => frame?,
         };
-        if let Some(permit) = permit.as_mut().filter(|_| frame.as_ref().is_ok_and(Frame::is_data))
+        if frame.as_ref().is_ok_and(Frame::is_data)
+            && let Some(permit) = &mut permit
             && let Err(refusal) = permit.check().await
         {
             return Some((Ok(trailers(refusal)), None));
@@ -76,10 +83,12 @@ fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, pe
     Body::new(StreamBody::new(stream::unfold(Some((body, refusal.boxed(), permit)), next).fuse()))
 }
 
-/// Passes on the stream of another host. A task reads it, since the transport does not poll while its client does not read.
+/// Passes on the stream of another host. A separate task reads it, because the transport does not poll a body while its
+/// client does not read. `seat` counts the subscriber until the stream ends.
 fn relayed(
     body: Body,
-    (host, account): (Arc<HostState>, Option<Arc<Account>>),
+    host: Arc<HostState>,
+    account: Option<Arc<Account>>,
     seat: impl Send + 'static,
     mut position: Position,
     mut stopped: Stopped,
@@ -102,7 +111,8 @@ fn relayed(
     })))
 }
 
-/// Gives a client messages. Returns `false` if it is too far behind, or its connection has no room for what waits meanwhile.
+/// Gives a client messages. Returns `false` if it is too far behind, or its connection has no room for what waits
+/// meanwhile.
 async fn hand_over(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account: Option<&Arc<Account>>) -> bool {
     let mut sent = std::pin::pin!(client.send(Frame::data(messages)));
     if timeout(UNCOUNTED_MAX, &mut sent).await.is_ok() {
@@ -114,7 +124,8 @@ async fn hand_over(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account
     timeout(UNREAD_MAX - UNCOUNTED_MAX, sent).await.is_ok()
 }
 
-/// Returns the other host's trailers. `position` is that of the last message that was passed on.
+/// Passes messages on to the client until the stream ends, and returns the other host's trailers. Keeps `position` at
+/// the last message that was passed on, so that the client can resume there after a failure.
 async fn pass_on(
     mut frames: Frames,
     client: &mpsc::Sender<Frame<Bytes>>,
@@ -126,6 +137,7 @@ async fn pass_on(
         let mut next = Some(frames.next().await);
         let mut joined = BytesMut::new();
         let mut last = *position;
+        // The messages that have arrived already are joined to one frame.
         while let Some(Ok(Some((flags, message)))) = &next {
             put_frame(&mut joined, *flags, &[message]);
             last = position_in(message).unwrap_or(last);

@@ -18,14 +18,15 @@ use crate::{
     request::call_failure,
 };
 
-/// The response with a stream's results. `index` is the one in the request, and `end` the client's deadline.
-pub fn respond(stream: LiveStream, index: u64, end: Option<Instant>) -> Response<()> {
+/// The response with a stream's results. `index` is the `min_index` of the request, and `deadline` the client's.
+pub fn respond(stream: LiveStream, index: u64, deadline: Option<Instant>) -> Response<()> {
     let next = move |state: Option<(LiveStream, Option<Results>)>| async move {
         // Results count for `events.memory_max` until the transport has taken their frame.
         let (mut stream, sent) = state?;
+        // Only the first message has the origin.
         let origin = if sent.is_none() { stream.origin().to_owned() } else { String::new() };
         drop(sent);
-        Some(match next_before(&mut stream, end).await {
+        Some(match next_before(&mut stream, deadline).await {
             Ok(mut results) => (Frame::data(message(&mut results.update, origin)), Some((stream, Some(results)))),
             Err(refusal) => (trailers(refusal), None),
         })
@@ -36,10 +37,10 @@ pub fn respond(stream: LiveStream, index: u64, end: Option<Instant>) -> Response
     response
 }
 
-async fn next_before(stream: &mut LiveStream, end: Option<Instant>) -> Result<Results, Refusal> {
-    let Some(end) = end else { return stream.next().await };
+async fn next_before(stream: &mut LiveStream, deadline: Option<Instant>) -> Result<Results, Refusal> {
+    let Some(deadline) = deadline else { return stream.next().await };
     let late = |_| Refusal::new(Cause::Deadline, "the live reads have reached the deadline of their call: call again");
-    Box::pin(tokio::time::timeout_at(end.into(), stream.next())).await.map_err(late)?
+    Box::pin(tokio::time::timeout_at(deadline.into(), stream.next())).await.map_err(late)?
 }
 
 /// The framed message with an update, whose results it takes.

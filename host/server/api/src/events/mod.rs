@@ -1,5 +1,5 @@
-//! `telegraft.v1.Events`, `Alarms` and `Webhooks`. `subscriptions` and `delivery` have the streams of events, and `live`
-//! those of live reads.
+//! `telegraft.v1.Events`, `Alarms` and `Webhooks`. `subscriptions` and `delivery` have the streams of events, and
+//! `live` those of live reads.
 
 pub mod delivery;
 mod live;
@@ -33,55 +33,55 @@ impl Events for Service {
 
     async fn watch(&self, mut request: Request<WatchEvents>) -> Result<Response<Self::WatchStream>, Status> {
         let weight = arrived(&mut request, |watch| &mut watch.request)?;
-        let (who, timeout, asked) = parts(request);
-        let end = timeout.and_then(|time| Instant::now().checked_add(time));
+        let (who, timeout, request) = parts(request);
+        let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
         // Plain topics bypass the module's own checks.
-        let permission = if asked.method.is_empty() { Permission::Sql } else { Permission::Read };
-        let caller = who.calling(&self.host, permission, &asked.machine)?;
+        let permission = if request.method.is_empty() { Permission::Sql } else { Permission::Read };
+        let caller = who.calling(&self.host, permission, &request.machine)?;
         let subscriber =
-            watch::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout, weight).await?;
-        Ok(respond::<()>(subscriber, Form::Events, end).map(|()| tokio_stream::empty()))
+            watch::begin(&self.machines, &self.features.subscriptions, request, caller, timeout, weight).await?;
+        Ok(respond::<()>(subscriber, Form::Events, deadline).map(|()| tokio_stream::empty()))
     }
 
     type LiveStream = tokio_stream::Empty<Result<LiveResults, Status>>;
 
     async fn live(&self, request: Request<LiveReads>) -> Result<Response<Self::LiveStream>, Status> {
-        let (who, timeout, asked) = parts(request);
-        let end = timeout.and_then(|time| Instant::now().checked_add(time));
-        let caller = who.calling(&self.host, Permission::Read, &asked.machine)?;
-        let index = asked.min_index;
-        let stream = LiveStream::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout).await?;
-        Ok(live::respond(stream, index, end).map(|()| tokio_stream::empty()))
+        let (who, timeout, request) = parts(request);
+        let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
+        let caller = who.calling(&self.host, Permission::Read, &request.machine)?;
+        let index = request.min_index;
+        let stream = LiveStream::begin(&self.machines, &self.features.subscriptions, request, caller, timeout).await?;
+        Ok(live::respond(stream, index, deadline).map(|()| tokio_stream::empty()))
     }
 
     async fn settings(&self, request: Request<GetEventSettings>) -> Result<Response<EventSettings>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Inspect, &asked.machine)?;
-        let machine = self.machines.named_for_calls(&asked.machine).await?;
-        Ok(Response::new(settings::read(&machine, Consistency::Local, 0, by.deadline()).await?))
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Inspect, &request.machine)?;
+        let machine = self.machines.named_for_calls(&request.machine).await?;
+        Ok(Response::new(settings::read(&machine, Consistency::Local, 0, requester.deadline()).await?))
     }
 
     async fn configure(&self, request: Request<ConfigureEvents>) -> Result<Response<EventSettings>, Status> {
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Machines, &asked.machine)?;
-        let machine = self.machines.named_for_calls(&asked.machine).await?;
-        Ok(Response::new(settings::configure(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Machines, &request.machine)?;
+        let machine = self.machines.named_for_calls(&request.machine).await?;
+        Ok(Response::new(settings::configure(&machine, &requester, request).await?))
     }
 }
 
 #[tonic::async_trait]
 impl Alarms for Service {
     async fn list(&self, request: Request<ListAlarms>) -> Result<Response<AlarmList>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
-        let limit = page_size(asked.limit, alarms::PAGE, alarms::PAGE_MAX)?;
-        Ok(Response::new(alarms::list(&machine, &by, asked, limit).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Inspect, &request.machine).await?;
+        let limit = page_size(request.limit, alarms::PAGE, alarms::PAGE_MAX)?;
+        Ok(Response::new(alarms::list(&machine, &requester, request, limit).await?))
     }
 
     async fn change(&self, request: Request<ChangeAlarm>) -> Result<Response<ChangedAlarm>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(alarms::change(&machine, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        Ok(Response::new(alarms::change(&machine, &requester, request).await?))
     }
 }
 
@@ -89,22 +89,24 @@ impl Alarms for Service {
 #[tonic::async_trait]
 impl Webhooks for Service {
     async fn create(&self, request: Request<NewWebhook>) -> Result<Response<Webhook>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(webhooks::create(&self.machines, &self.features.subscriptions, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(webhooks::create(&self.machines, &self.features.subscriptions, &requester, request).await?))
     }
 
     async fn list(&self, request: Request<ListWebhooks>) -> Result<Response<WebhookList>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(WebhookList { webhooks: webhooks::list(&self.machines, &by, &asked.of_machine).await? }))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(WebhookList {
+            webhooks: webhooks::list(&self.machines, &requester, &request.of_machine).await?,
+        }))
     }
 
     async fn update(&self, request: Request<UpdateWebhook>) -> Result<Response<Webhook>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(webhooks::update(&self.machines, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(webhooks::update(&self.machines, &requester, request).await?))
     }
 
     async fn remove(&self, request: Request<RemoveWebhook>) -> Result<Response<Webhook>, Status> {
-        let (by, asked) = self.open(request);
-        Ok(Response::new(webhooks::remove(&self.machines, &by, asked.name).await?))
+        let (requester, request) = self.open(request);
+        Ok(Response::new(webhooks::remove(&self.machines, &requester, request.name).await?))
     }
 }

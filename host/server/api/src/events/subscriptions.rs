@@ -1,7 +1,9 @@
-//! Subscriptions as gRPC streams: of `Events/Watch`, and of the streaming methods of modules. Owns the form of their messages.
+//! Subscriptions as gRPC streams: of `Events/Watch`, and of the streaming methods of modules. Owns the form of their
+//! messages.
 //!
-//! The transport's encoder would keep a buffer for each stream, and copy each event into it. So a service returns a response
-//! without messages, which carries the real body to `delivery`. The position is the last field of every message.
+//! The transport's encoder would keep a buffer for each stream, and copy each event into it. So a service returns a
+//! response without messages, which carries the real body to `delivery`. The position is the last field of every
+//! message.
 
 use std::{convert::Infallible, sync::Arc, time::Instant};
 
@@ -53,8 +55,8 @@ impl Streamed {
     }
 }
 
-/// The response to a subscription. `end` is the client's deadline.
-pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Instant>) -> Response<T> {
+/// The response to a subscription, with the real body in its extensions. `deadline` is the client's.
+pub fn respond<T: Default>(subscriber: Subscriber, form: Form, deadline: Option<Instant>) -> Response<T> {
     let mut response = Response::new(T::default());
     let position = subscriber.position();
     let first = v1::Event { origin: subscriber.origin(), ..v1::Event::default() };
@@ -68,9 +70,9 @@ pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Insta
         // Events count for `events.memory_max` until the transport has taken their frames.
         let (mut subscriber, sent) = state?;
         drop(sent);
-        let events = match end {
+        let events = match deadline {
             None => subscriber.next().await,
-            Some(end) => Box::pin(next_before(&mut subscriber, end)).await,
+            Some(deadline) => Box::pin(next_before(&mut subscriber, deadline)).await,
         };
         Some(match events {
             Ok(events) => {
@@ -85,9 +87,9 @@ pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Insta
     response
 }
 
-async fn next_before(subscriber: &mut Subscriber, end: Instant) -> Result<Vec<Event>, Refusal> {
-    if Instant::now() < end
-        && let Ok(events) = tokio::time::timeout_at(end.into(), subscriber.next()).await
+async fn next_before(subscriber: &mut Subscriber, deadline: Instant) -> Result<Vec<Event>, Refusal> {
+    if Instant::now() < deadline
+        && let Ok(events) = tokio::time::timeout_at(deadline.into(), subscriber.next()).await
     {
         return events;
     }
@@ -113,7 +115,8 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
     for event in events {
         let message = match form {
             Form::Payloads(field) => event.encoded(field, |event| message(event.payload(), field, event.position())),
-            // No field has the number 0.
+            // An event caches its encodings by the number of the position's field. No field has the number 0, so that
+            // is free.
             Form::Events => event.encoded(0, |event| {
                 let topic = event.topic().to_owned();
                 let payload = event.payload().clone();
@@ -135,7 +138,8 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
     frames
 }
 
-/// A framed message: `rest`, and then the position as the field with this number. Of a field that occurs twice, the last counts.
+/// A framed message: `rest`, and then the position as the field with this number. Of a field that occurs twice, the
+/// last counts.
 fn message(rest: &[u8], field: u32, position: Position) -> Bytes {
     let mut last = Vec::new();
     let mut frame = BytesMut::new();
@@ -144,7 +148,9 @@ fn message(rest: &[u8], field: u32, position: Position) -> Bytes {
     frame.freeze()
 }
 
-/// The position at the end of a stream's message. The byte before it is its length, which is less than any of its characters.
+/// The position at the end of a stream's message, found without decoding the message. The position is the last field,
+/// and consists of digits and points. The byte before it is its length, which is too small to be one of those
+/// characters.
 pub fn position_in(message: &[u8]) -> Option<Position> {
     let text = message.rsplit(|byte| !byte.is_ascii_digit() && *byte != b'.').next()?;
     str::from_utf8(text).ok()?.parse().ok()

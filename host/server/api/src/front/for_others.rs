@@ -19,7 +19,7 @@ use tonic::metadata::MetadataMap;
 use super::Front;
 use crate::request::{set_timeout, timeout};
 
-/// How long a forwarded call waits until this host knows the directory as the other one does.
+/// How long a forwarded call waits for this host's directory to catch up with that of the forwarding host.
 const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The services for clients, once this host has them. Other hosts forward their clients' calls to them.
@@ -44,8 +44,8 @@ impl Drop for UnderWay {
 
 impl ForOthers {
     /// Begins to serve.
-    pub fn open(&self, clients: Front) {
-        let _ = self.0.clients.set(clients);
+    pub fn open(&self, front: Front) {
+        let _ = self.0.clients.set(front);
     }
 
     /// Whether no call is being answered.
@@ -56,7 +56,7 @@ impl ForOthers {
     /// Answers a call that another host has forwarded.
     pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Result<Response, Refusal> {
         self.0.under_way.fetch_add(1, Relaxed);
-        let under_way = UnderWay(self.clone());
+        let in_flight = UnderWay(self.clone());
         let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         let caller = identify(&metadata, &host)?;
         request.extensions_mut().insert(Who::forwarded(&metadata));
@@ -66,23 +66,24 @@ impl ForOthers {
         }
         let starting = || Refusal::new(Cause::Stopping, "this host is starting: try again");
         let Ok(response) = self.0.clients.get().ok_or_else(starting)?.call(request.map(tonic::body::Body::new)).await;
-        // The call ends with its body.
+        // The call counts as in flight until its body is dropped.
         let counted = move |frame| {
-            let _ = &under_way;
+            let _ = &in_flight;
             frame
         };
         Ok(response.map(|body| Body::new(body.map_frame(counted))))
     }
 }
 
-/// Waits for the directory's entry `index`: the other host may know of a machine that was just created. A host that is cut off from
-/// the directory's leader waits in vain, so the call keeps at least half of its time, and is answered within the rest.
+/// Waits until this host's directory has applied `index`, because the other host may know of a machine that was just
+/// created. A host that is cut off from the directory's leader waits in vain. So the wait takes at most half of the
+/// call's time, and the call's timeout in `headers` is reduced by it.
 async fn await_directory(host: &HostState, index: u64, headers: &mut HeaderMap) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let limit = timeout(headers);
-    let patience = limit.map_or(DIRECTORY_PATIENCE, |limit| DIRECTORY_PATIENCE.min(limit / 2));
-    host.directory.until(begun + patience, |state| state.index >= index).await;
+    let wait_max = limit.map_or(DIRECTORY_PATIENCE, |limit| DIRECTORY_PATIENCE.min(limit / 2));
+    host.directory.until(started_at + wait_max, |state| state.index >= index).await;
     if let Some(limit) = limit {
-        set_timeout(headers, limit.saturating_sub(begun.elapsed()));
+        set_timeout(headers, limit.saturating_sub(started_at.elapsed()));
     }
 }

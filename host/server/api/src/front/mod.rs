@@ -1,6 +1,7 @@
-//! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the bounds
-//! (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a module's.
-//! The calls that other hosts forward take them too (`for_others`), except for the writes that share a stream (`relayed_writes`).
+//! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the
+//! bounds (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a
+//! module's. The calls that other hosts forward take them too (`relayed_calls`), except for the writes that share a
+//! stream (`relayed_writes`).
 //!
 //! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
 
@@ -85,10 +86,13 @@ struct Steps {
 
 impl Steps {
     fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
-        let inflated = message_bytes_max(&self.machines.shared().host.settings) as u64;
-        admission::admit(inflated, request, |request| {
+        let inflated_bytes_max = message_bytes_max(&self.machines.shared().host.settings) as u64;
+        admission::admit(inflated_bytes_max, request, |request| {
             outgoing::forward(
-                (&self.guard, &self.machines, &self.native.subscriptions, &self.stopped),
+                &self.guard,
+                &self.machines,
+                &self.native.subscriptions,
+                &self.stopped,
                 request,
                 |request| self.serve(request),
             )

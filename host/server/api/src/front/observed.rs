@@ -1,6 +1,8 @@
-//! Gives each call on the client port a request id and a span, and records it in the metrics `grpc_server_*` and in the log.
+//! Gives each call on the client port a request id and a span, and records it in the metrics `grpc_server_*` and in the
+//! log.
 //!
-//! A reply that is not a stream has its error in its head, so such a call ends with the head, and its body is left alone.
+//! A reply that is not a stream has its error in its head, so such a call ends with the head, and its body is left
+//! alone.
 
 use std::{future::poll_fn, pin::Pin, sync::Arc, time::Instant};
 
@@ -24,7 +26,7 @@ use tonic::{Code, Status};
 /// The target of the log's line for each call.
 const TARGET: &str = "telegraft::calls";
 
-/// Gives the host's own methods their meters, so that those of modules cannot take their place.
+/// Registers the metrics of the host's own methods in advance, so that the methods of modules cannot take their place.
 pub fn add_own_methods() {
     for (name, method) in descriptors::methods() {
         let streams = Streams { client: method.is_client_streaming(), server: method.is_server_streaming() };
@@ -49,34 +51,30 @@ impl Call {
         let name = request.uri().path().trim_start_matches('/');
         let headers = request.headers();
         let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
-        Self::of(machines, (machine, name), RequestId::of(headers), || Trace::of(headers))
+        Self::of(machines, machine, name, RequestId::of(headers), || Trace::of(headers))
     }
 
-    /// Begins to record a call of the method `name`. `trace` tells what its client has decided.
-    pub fn of(
-        machines: &Machines,
-        (machine, name): (&str, &str),
-        id: RequestId,
-        trace: impl FnOnce() -> Trace,
-    ) -> Self {
+    /// Begins to record a call of the method `name`. `trace` returns whether the client wants the call traced.
+    pub fn of(machines: &Machines, machine: &str, name: &str, id: RequestId, trace: impl FnOnce() -> Trace) -> Self {
         let method = METHODS.get(name, || {
             let active = machines.running_as(machine)?.reader.active()?;
             active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
         method.started.add(1);
-        let (span, trace) = match traces::are_on() {
-            false => (Span::default(), Trace::Off),
-            // A stream may last for days. Each of its calls decides for itself.
-            true if method.streams == (Streams { client: true, server: true }) => (Span::default(), Trace::Undecided),
-            true => {
-                let mut span = Span::begin(trace(), SpanKind::Server, || method.name.clone().into());
-                span.set("rpc.system", || "grpc");
-                span.set("telegraft.request_id", || id.to_string());
-                let trace = span.trace();
-                (span, trace)
-            }
+        let (span, trace) = if !traces::are_on() {
+            (Span::default(), Trace::Off)
+        } else if method.streams == (Streams { client: true, server: true }) {
+            // A stream of calls may last for days, so it gets no span. Each of its calls decides for itself.
+            (Span::default(), Trace::Undecided)
+        } else {
+            let mut span = Span::begin(trace(), SpanKind::Server, || method.name.clone().into());
+            span.set("rpc.system", || "grpc");
+            span.set("telegraft.request_id", || id.to_string());
+            let trace = span.trace();
+            (span, trace)
         };
-        // Such a span allocates, so only operators' calls get one. The lines about writes and reads have the id as a field.
+        // A log span allocates, so only operators' calls get one. The lines about writes and reads have the id as a
+        // field.
         let is_operation = name.starts_with("telegraft.v1.") && !name.starts_with("telegraft.v1.Telegraft/");
         let in_log = if is_operation { tracing::info_span!("call", request_id = %id) } else { tracing::Span::none() };
         let context = Context { id: Some(id), trace };
@@ -97,9 +95,11 @@ impl Call {
         result
     }
 
+    /// Adds the request id to a response, and records its status: at once, or for a stream when its trailers pass.
     fn answered(mut self, mut response: Response) -> Response {
         let code = code_in(response.headers());
-        // A drawn id would cost each successful call an allocation, and tell its client little.
+        // A successful call gets back only an id that its client has given. Returning a generated one would cost each
+        // call an allocation, and tell the client little.
         if let Some(id) = self.context.id.filter(|id| code.is_some() || matches!(id, RequestId::Given(_))) {
             id.add_to(response.headers_mut());
         }

@@ -1,5 +1,6 @@
-//! The leader's end of the writes that hosts without a replica send on their shared stream (`relay::shared`). Owns which calls are
-//! taken that way. Any other one comes again by itself, and takes all steps of a call.
+//! The leader's end of the writes that hosts without a replica send on their shared stream (`relay::shared_stream`).
+//! Decides which calls are accepted that way. The sender forwards any other call again as a gRPC call of its own, which
+//! takes all usual steps.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use telegraft_server_member::host::leading::Phase;
 
 use super::observed;
 
-/// Waits for room, and has a write applied concurrently with the others. It is in progress until `reply` has ended.
+/// Waits for room, and then has a write applied concurrently with the stream's others. `reply` gets the result, or
+/// `None` if the write is not accepted this way. The write counts as in progress until `reply` has finished.
 pub async fn submit<F: Future<Output = ()> + Send>(
     peer: &FromPeer,
     request: ForwardRequest,
@@ -27,14 +29,16 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let Some(permit) = peer.room().await else { return };
     let write = request.relayed.unwrap_or_default();
     let call = WriteCall::decode(write.call.clone()).ok();
-    let found = call.and_then(|call| Some((peer.machines.running_as(&call.machine)?, call)));
-    let Some((machine, call)) = found else { return reply(None).await };
+    let machine_and_call = call.and_then(|call| Some((peer.machines.running_as(&call.machine)?, call)));
+    let Some((machine, call)) = machine_and_call else { return reply(None).await };
     if !is_taken(peer, &machine, &call.method, write.directory_index) {
-        // A host that stops waits until the others no longer take it for the leader.
+        // This counts as a forwarded write too, so a host that is stopping waits until the others no longer send it
+        // any.
         let _under_way = machine.group.positions.begin_forwarded();
         return reply(None).await;
     }
-    // No other host takes over, so writes would keep coming until some are cut off.
+    // No other host can take over a machine with a single voter, so writes would keep coming until the stop cuts some
+    // off.
     if machine.host.leading.phase() == Phase::Closing && machine.group.members().voters == [machine.host.id()] {
         let message = "the only host of this machine is stopping: try again when it runs";
         return reply(Some(Err(Refusal::new(Cause::Stopping, message)))).await;
@@ -50,7 +54,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let untraced = if write.is_undecided { Trace::Undecided } else { Trace::Off };
     let trace = || Parent::of_bytes(&request.parent).map_or(untraced, Trace::Below);
     let id = RequestId::Given(Short::of(&write.request_id));
-    let observed = observed::Call::of(&machines, (&call.machine, &call.method), id, trace);
+    let observed = observed::Call::of(&machines, &call.machine, &call.method, id, trace);
     tokio::spawn(async move {
         let under_way = machine.group.positions.begin_forwarded();
         let applied = observed.around_result(async {
@@ -62,7 +66,8 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     });
 }
 
-/// Whether a call is a write of a machine that this host leads, and this host knows as much of the directory as the sender.
+/// Whether a call is a write of a machine that this host leads, and this host knows as much of the directory as the
+/// sender.
 fn is_taken(peer: &FromPeer, machine: &Machine, method: &str, directory_index: u64) -> bool {
     let directory = machine.host.directory.current();
     directory.index >= directory_index

@@ -1,5 +1,5 @@
-//! Finds the changes of a module's services that break its clients, in protobuf's binary format or in JSON. Messages are compared
-//! by their places in methods, since their names are never sent.
+//! Finds the changes of a module's services that break its clients, in protobuf's binary format or in JSON. Messages
+//! are compared by their places in methods, since their names are never sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,16 +37,16 @@ pub(super) fn changes(old: &[u8], new: &[u8]) -> Vec<String> {
     let newly_internal = &internal_methods(new) - &internal_methods(old);
     let (Ok(old), Ok(new)) = (DescriptorPool::decode(old), DescriptorPool::decode(new)) else { return Vec::new() };
     let mut comparison = Comparison { newly_internal, ..Comparison::default() };
-    for was in old.services() {
-        let Some(is) = new.get_service_by_name(was.full_name()) else {
-            comparison.note(&format!("the service {} is removed", was.full_name()));
+    for old_service in old.services() {
+        let Some(new_service) = new.get_service_by_name(old_service.full_name()) else {
+            comparison.note(&format!("the service {} is removed", old_service.full_name()));
             continue;
         };
-        let methods: BTreeMap<_, _> = is.methods().map(|method| (method.name().to_owned(), method)).collect();
-        was.methods().for_each(|method| comparison.method(&method, methods.get(method.name())));
+        let methods: BTreeMap<_, _> = new_service.methods().map(|method| (method.name().to_owned(), method)).collect();
+        old_service.methods().for_each(|method| comparison.method(&method, methods.get(method.name())));
     }
-    while let Some((was, is)) = comparison.waiting.pop_front() {
-        comparison.message(&was, &is);
+    while let Some((old_message, new_message)) = comparison.waiting.pop_front() {
+        comparison.message(&old_message, &new_message);
     }
     if comparison.compared > COMPARED_MAX {
         comparison.note("the services are too large to compare all of them");
@@ -54,10 +54,13 @@ pub(super) fn changes(old: &[u8], new: &[u8]) -> Vec<String> {
     comparison.found
 }
 
+/// A breadth-first walk over the pairs of old and new types that are at the same place in a method.
 #[derive(Default)]
 struct Comparison {
+    /// The breaking changes so far.
     found: Vec<String>,
     newly_internal: BTreeSet<String>,
+    /// The pairs of an old and a new message that are still to be compared.
     waiting: VecDeque<(MessageDescriptor, MessageDescriptor)>,
     /// The names of the pairs of messages or enums that have been reached.
     seen: BTreeSet<(String, String)>,
@@ -72,79 +75,81 @@ impl Comparison {
         }
     }
 
-    /// Whether two types with so many members are still to be compared.
-    fn takes(&mut self, was: &str, is: &str, members: usize) -> bool {
-        let is_new = self.compared <= COMPARED_MAX && self.seen.insert((was.to_owned(), is.to_owned()));
+    /// Marks a pair of types with so many members as visited. Returns `false` if it was visited before, or if the
+    /// comparison has reached [`COMPARED_MAX`].
+    fn takes(&mut self, old: &str, new: &str, members: usize) -> bool {
+        let is_new = self.compared <= COMPARED_MAX && self.seen.insert((old.to_owned(), new.to_owned()));
         if is_new {
             // Long names count too, since they are kept.
-            self.compared += 1 + members + (was.len() + is.len()) / 64;
+            self.compared += 1 + members + (old.len() + new.len()) / 64;
         }
         is_new
     }
 
-    fn reach(&mut self, was: MessageDescriptor, is: MessageDescriptor) {
-        if self.takes(was.full_name(), is.full_name(), was.fields().len() + is.fields().len()) {
-            self.waiting.push_back((was, is));
+    fn reach(&mut self, old: MessageDescriptor, new: MessageDescriptor) {
+        if self.takes(old.full_name(), new.full_name(), old.fields().len() + new.fields().len()) {
+            self.waiting.push_back((old, new));
         }
     }
 
-    fn method(&mut self, was: &MethodDescriptor, is: Option<&MethodDescriptor>) {
-        let name = format!("the method {}/{}", was.parent_service().name(), was.name());
-        let Some(is) = is else { return self.note(&format!("{name} is removed")) };
-        if sort_of(was) != sort_of(is) {
-            return self.note(&format!("{name} changes from a {} to a {}", sort_of(was), sort_of(is)));
+    fn method(&mut self, old: &MethodDescriptor, new: Option<&MethodDescriptor>) {
+        let name = format!("the method {}/{}", old.parent_service().name(), old.name());
+        let Some(new) = new else { return self.note(&format!("{name} is removed")) };
+        if sort_of(old) != sort_of(new) {
+            return self.note(&format!("{name} changes from a {} to a {}", sort_of(old), sort_of(new)));
         }
-        if self.newly_internal.contains(&format!("{}/{}", was.parent_service().full_name(), was.name())) {
+        if self.newly_internal.contains(&format!("{}/{}", old.parent_service().full_name(), old.name())) {
             self.note(&format!("{name} becomes internal"));
         }
-        self.reach(was.input(), is.input());
-        self.reach(was.output(), is.output());
+        self.reach(old.input(), new.input());
+        self.reach(old.output(), new.output());
     }
 
-    fn message(&mut self, was: &MessageDescriptor, is: &MessageDescriptor) {
-        for field in was.fields() {
-            if let Some(change) = self.field(&field, is) {
-                self.note(&format!("the field {}.{} {change}", was.name(), field.name()));
+    fn message(&mut self, old: &MessageDescriptor, new: &MessageDescriptor) {
+        for field in old.fields() {
+            if let Some(change) = self.field(&field, new) {
+                self.note(&format!("the field {}.{} {change}", old.name(), field.name()));
             }
         }
         let is_required = |field: &FieldDescriptor| field.cardinality() == Cardinality::Required;
-        for field in is.fields().filter(is_required) {
-            if !was.get_field(field.number()).as_ref().is_some_and(is_required) {
-                self.note(&format!("the field {}.{} becomes required", is.name(), field.name()));
+        for field in new.fields().filter(is_required) {
+            if !old.get_field(field.number()).as_ref().is_some_and(is_required) {
+                self.note(&format!("the field {}.{} becomes required", new.name(), field.name()));
             }
         }
     }
 
-    /// What breaks about a field itself.
-    fn field(&mut self, was: &FieldDescriptor, message: &MessageDescriptor) -> Option<String> {
-        let Some(is) = message.get_field_by_name(was.name()) else {
-            return Some(match message.get_field(was.number()) {
-                Some(other) => format!("leaves its number {} to {}", was.number(), other.name()),
+    /// The breaking change of an `old` field itself, given the new `message`. Also goes on to the field's message or
+    /// enum.
+    fn field(&mut self, old: &FieldDescriptor, message: &MessageDescriptor) -> Option<String> {
+        let Some(new) = message.get_field_by_name(old.name()) else {
+            return Some(match message.get_field(old.number()) {
+                Some(other) => format!("leaves its number {} to {}", old.number(), other.name()),
                 None => "is removed".to_owned(),
             });
         };
-        if type_of(was) != type_of(&is) {
-            return Some(format!("changes from {} to {}", type_of(was), type_of(&is)));
+        if type_of(old) != type_of(&new) {
+            return Some(format!("changes from {} to {}", type_of(old), type_of(&new)));
         }
-        if was.number() != is.number() {
-            return Some(format!("changes its number from {} to {}", was.number(), is.number()));
+        if old.number() != new.number() {
+            return Some(format!("changes its number from {} to {}", old.number(), new.number()));
         }
-        match (was.kind(), is.kind()) {
-            (Kind::Message(was), Kind::Message(is)) => self.reach(was, is),
-            (Kind::Enum(was), Kind::Enum(is)) => self.values(&was, &is),
+        match (old.kind(), new.kind()) {
+            (Kind::Message(old), Kind::Message(new)) => self.reach(old, new),
+            (Kind::Enum(old), Kind::Enum(new)) => self.values(&old, &new),
             _ => {}
         }
-        (was.json_name() != is.json_name()).then(|| "changes its name in JSON".to_owned())
+        (old.json_name() != new.json_name()).then(|| "changes its name in JSON".to_owned())
     }
 
-    fn values(&mut self, was: &EnumDescriptor, is: &EnumDescriptor) {
-        if !self.takes(was.full_name(), is.full_name(), was.values().len()) {
+    fn values(&mut self, old: &EnumDescriptor, new: &EnumDescriptor) {
+        if !self.takes(old.full_name(), new.full_name(), old.values().len()) {
             return;
         }
-        for value in was.values() {
+        for value in old.values() {
             let name = value.name();
             let before = value.number();
-            match is.get_value_by_name(name).map(|value| value.number()) {
+            match new.get_value_by_name(name).map(|value| value.number()) {
                 None => self.note(&format!("the value {name} is removed")),
                 Some(now) if now != before => self.note(&format!("the value {name} changes from {before} to {now}")),
                 Some(_) => {}

@@ -37,68 +37,77 @@ use crate::{checks::naming, codec::metadata::CONSISTENCY, service::Service};
 #[tonic::async_trait]
 impl Modules for Service {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
-        let (by, mut stream) = self.open(request);
-        let _upload = requests::begin_upload(&by)?;
+        let (requester, mut stream) = self.open(request);
+        let _upload = requests::begin_upload(&requester)?;
         let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
-        let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
+        let bytes = requests::receive(requester.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
         if Selector(&machine).is_prefix() {
-            cluster::permit_prefix(&by, &machine).await?;
-            return Ok(Response::new(cluster::upload(&by, &machine, bytes.await?, self.compiler.clone()).await?));
+            cluster::permit_prefix(&requester, &machine).await?;
+            return Ok(Response::new(
+                cluster::upload(&requester, &machine, bytes.await?, self.compiler.clone()).await?,
+            ));
         }
-        let of = self.named(&by, Permission::Modules, &machine).await?;
-        of.check_not_halted()?;
-        Ok(Response::new(requests::upload(&of, &by, &machine, bytes.await?, self.compiler.clone()).await?))
+        let target = self.named(&requester, Permission::Modules, &machine).await?;
+        target.check_not_halted()?;
+        Ok(Response::new(requests::upload(&target, &requester, &machine, bytes.await?, self.compiler.clone()).await?))
     }
 
     async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
-        let (by, asked) = self.open(request);
-        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
-        let (digest, index) = requests::activate((&self.machines, &self.compiler), &of, &by, asked).await?;
-        Ok(Response::new(ActivatedModule { module: of.module(digest)?.map(|record| info(&of, &record)), index }))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (digest, index) = requests::activate(&self.machines, &self.compiler, &machine, &requester, request).await?;
+        Ok(Response::new(ActivatedModule {
+            module: machine.module(digest)?.map(|record| info(&machine, &record)),
+            index,
+        }))
     }
 
     async fn rollback(&self, request: Request<RollbackModule>) -> Result<Response<RolledBack>, Status> {
-        let (by, asked) = self.open(request);
-        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
-        let (digest, done) = requests::roll_back(&of, &by, asked).await?;
-        Ok(Response::new(RolledBack { module: of.module(digest)?.map(|record| info(&of, &record)), ..done }))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (digest, done) = requests::roll_back(&machine, &requester, request).await?;
+        Ok(Response::new(RolledBack { module: machine.module(digest)?.map(|record| info(&machine, &record)), ..done }))
     }
 
     async fn remove(&self, request: Request<RemoveModule>) -> Result<Response<RemovedModules>, Status> {
-        let (by, asked) = self.open(request);
-        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
-        Ok(Response::new(requests::remove(&of, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        Ok(Response::new(requests::remove(&machine, &requester, request).await?))
     }
 
     async fn prune(&self, request: Request<PruneModules>) -> Result<Response<RemovedModules>, Status> {
-        let (by, asked) = self.open(request);
-        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
-        Ok(Response::new(requests::prune(&of, &by, asked).await?))
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        Ok(Response::new(requests::prune(&machine, &requester, request).await?))
     }
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
-        let (by, first, stream) = self.begin_trial(request).await?;
-        let of = if first.empty { None } else { Some(self.named(&by, Permission::Modules, &first.machine).await?) };
-        let mut candidate = dry_runs::prepare(&self.machines, &by, of.as_ref(), &first).await?;
+        let (requester, first, stream) = self.begin_trial(request).await?;
+        let machine =
+            if first.empty { None } else { Some(self.named(&requester, Permission::Modules, &first.machine).await?) };
+        let mut candidate = dry_runs::prepare(&self.machines, &requester, machine.as_ref(), &first).await?;
+        // This is a future, so the module's bytes are received only when the trial asks for them.
         let candidate = async {
             if !first.stored {
-                candidate.bytes = self.tried_module(&by.who, first, stream).await?;
+                candidate.bytes = self.tried_module(&requester.who, first, stream).await?;
             }
             Ok::<_, Status>(candidate)
         };
-        let Some(of) = of else {
+        let Some(machine) = machine else {
             let tried = self.machines.trial_room.dry_run_on_empty(self.host.clone(), candidate).await?;
             return Ok(Response::new(dry_run_report(tried)));
         };
-        let tried = of.trials.dry_run(candidate).await?;
+        let tried = machine.trials.dry_run(candidate).await?;
         let demand = tried.activation.demand;
         let mut report = dry_run_report(tried);
         if report.refused.is_empty()
-            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema), demand).await
+            && let Err(refusal) =
+                machine.readiness.check_space(&machine.reader, &report.name, report.schema, demand).await
         {
-            (report.refused, report.refused_code) = (refusal.told(), Code::ResourceExhausted.into());
+            report.refused = refusal.told();
+            report.refused_code = Code::ResourceExhausted.into();
         }
-        if let Some(active) = of.reader.active() {
+        if let Some(active) = machine.reader.active() {
             report.breaking_changes =
                 tokio::task::block_in_place(|| breaking::changes(&active.service.bytes, &report.service));
         }
@@ -108,17 +117,18 @@ impl Modules for Service {
     type RehearseStream = ReceiverStream<Result<RehearsalEvent, Status>>;
 
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
-        let (by, first, stream) = self.begin_trial(request).await?;
-        let of = self.named(&by, Permission::Modules, &first.machine).await?;
+        let (requester, first, stream) = self.begin_trial(request).await?;
+        let machine = self.named(&requester, Permission::Modules, &first.machine).await?;
         if dry_runs::has_options(&first) {
             let message = "`returns`, `stored`, `empty`, `settings` and `limits` are only for dry runs";
             return Err(Refusal::bad_call(message).into());
         }
-        requests::prepare_rehearsal(&of).await?;
-        let asked = async {
+        requests::prepare_rehearsal(&machine).await?;
+        let receive_candidate = async {
             let last = first.last;
             let reuse = first.reuse;
-            let candidate = requests::candidate(&self.host, self.tried_module(&by.who, first, stream).await?, reuse);
+            let candidate =
+                requests::candidate(&self.host, self.tried_module(&requester.who, first, stream).await?, reuse);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
                 return Err(Status::from(Refusal::bad_call(message)));
@@ -126,32 +136,32 @@ impl Modules for Service {
             Ok((candidate, last))
         };
         let render = |report: Result<_, Refusal>| report.map(rehearsal_message).map_err(Status::from);
-        Ok(Response::new(ReceiverStream::new(of.trials.rehearse(asked, render).await?)))
+        Ok(Response::new(ReceiverStream::new(machine.trials.rehearse(receive_candidate, render).await?)))
     }
 
     async fn list(&self, request: Request<ListModules>) -> Result<Response<ModuleList>, Status> {
-        let (by, asked) = self.open(request);
-        let of = self.named(&by, Permission::Inspect, &asked.machine).await?;
-        let _turn = of.host.ports.bounds.begin_inspection().await?;
-        let modules = of.modules()?.iter().map(|record| info(&of, record)).collect();
-        let before = read_blocking(|| of.reader.module_before())?;
+        let (requester, request) = self.open(request);
+        let machine = self.named(&requester, Permission::Inspect, &request.machine).await?;
+        let _permit = machine.host.ports.bounds.begin_inspection().await?;
+        let modules = machine.modules()?.iter().map(|record| info(&machine, record)).collect();
+        let before = read_blocking(|| machine.reader.module_before())?;
         let rollback_digest = before.map(|record| record.digest.to_string()).unwrap_or_default();
         Ok(Response::new(ModuleList { modules, rollback_digest }))
     }
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
-        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
-        let (by, asked) = self.open(request);
-        by.permit(Permission::Describe, &asked.machine)?;
-        if let Some(Awaited { module, service }) = self.machines.awaited(&asked.machine).await? {
+        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|value| value == "linearizable");
+        let (requester, request) = self.open(request);
+        requester.permit(Permission::Describe, &request.machine)?;
+        if let Some(Awaited { module, service }) = self.machines.awaited(&request.machine).await? {
             let module = Some(cluster_module_info(&module));
             let service = Bytes::copy_from_slice(&service.bytes);
             return Ok(Response::new(ModuleDescription { module, service, downgrades: false }));
         }
-        let of = self.named(&by, Permission::Describe, &asked.machine).await?;
-        let active = requests::active(&of, &by, catches_up).await?;
+        let machine = self.named(&requester, Permission::Describe, &request.machine).await?;
+        let active = requests::active(&machine, &requester, catches_up).await?;
         Ok(Response::new(ModuleDescription {
-            module: Some(info(&of, &active.record)),
+            module: Some(info(&machine, &active.record)),
             service: Bytes::copy_from_slice(&active.service.bytes),
             downgrades: active.downgrades(),
         }))
@@ -166,9 +176,9 @@ impl Service {
     ) -> Result<(Requester<'_>, TryModule, Streaming<TryModule>), Status> {
         // Check before the module's bytes are received: there may be many.
         self.machines.trial_room.check_free()?;
-        let (by, mut stream) = self.open(request);
+        let (requester, mut stream) = self.open(request);
         let first = stream.message().await?.unwrap_or_default();
-        Ok((by, first, stream))
+        Ok((requester, first, stream))
     }
 
     /// Receives the module of a trial.
@@ -197,6 +207,6 @@ fn parts<T>(
 }
 
 /// Describes a module of a machine.
-fn info(of: &Named, record: &ModuleRecord) -> ModuleInfo {
-    module_info(record, of.reader.active().is_some_and(|active| active.record.digest == record.digest))
+fn info(machine: &Named, record: &ModuleRecord) -> ModuleInfo {
+    module_info(record, machine.reader.active().is_some_and(|active| active.record.digest == record.digest))
 }

@@ -1,5 +1,5 @@
-//! The check before every call on the peer port, relayed ones included: the caller's certificate must be that of the member
-//! that it claims to be.
+//! The check before every call on the peer port, relayed ones included: the caller's certificate must be that of the
+//! member that it claims to be.
 
 use std::sync::Arc;
 
@@ -30,6 +30,7 @@ pub fn name(extensions: &http::Extensions) -> Option<Arc<str>> {
     extensions.get::<Remote>()?.host_certificate_name().cloned()
 }
 
+/// Refuses a call unless its certificate belongs to the member whose id the call claims.
 async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next) -> Result<Response, Refusal> {
     let refuse = |why: String| {
         if host.ports.peer.may_log() {
@@ -43,10 +44,11 @@ async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next)
         }
         return refuse("a call between hosts needs a certificate".to_owned());
     };
-    // Without an id only `Join` is served, and the directory checks its name.
+    // Only `Join` is served without an id, and for that the directory checks the certificate's name.
     let Some(id) = claimed_id(request.headers()) else { return Ok(next.run(request).await) };
     let mut names = CertificateNames::of(&host);
-    // A stream of Raft messages is answered when it ends. Meanwhile this host may learn who the member is.
+    // A stream of Raft messages is answered only when it ends. While it runs, this host may learn which name the member
+    // has, so the check is repeated until that is settled.
     let mut answer = std::pin::pin!(next.run(request));
     loop {
         let is_settled = names.is_settled(id);

@@ -16,8 +16,8 @@ use tonic::Status;
 
 use crate::checks::admission::request::Messages;
 
-/// Maximum size of a message to a method of the peers' service, in bytes. Some may be larger than gRPC's usual 4 MiB: they have
-/// room for the largest appends, and for the largest payload that any host's settings allow.
+/// Maximum size of a message to a method of the peers' service, in bytes. Some may be larger than gRPC's usual 4 MiB:
+/// they have room for the largest appends, and for the largest payload that any host's settings allow.
 fn bytes_max(path: &str) -> u64 {
     match path {
         "/telegraft.internal.v1.Peer/Raft" => 256 << 20,
@@ -26,7 +26,8 @@ fn bytes_max(path: &str) -> u64 {
     }
 }
 
-/// Makes the body of a peer's request fail at the head of a message that is too large, before any memory is reserved for it.
+/// Makes the body of a peer's request fail at the head of a message that is too large, before any memory is reserved
+/// for it.
 pub async fn limit(State(bounds): State<Arc<Bounds>>, request: Request) -> Request {
     let max = bytes_max(request.uri().path());
     let mut messages = Messages::default();

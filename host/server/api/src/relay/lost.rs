@@ -24,7 +24,10 @@ pub fn of(error: tonic::transport::Error) -> Refusal {
     if causes().any(|cause| cause.is::<TimeoutExpired>()) {
         return at_deadline();
     }
-    let unsent = || Refusal::new(Cause::LeaderChanged, "a host that has this machine cannot be reached");
-    let was_sent = !causes().any(|cause| cause.is::<ConnectError>());
-    if was_sent { after_sending() } else { unsent().with_applied(Applied::No) }.caused_by(error)
+    let refusal = if causes().any(|cause| cause.is::<ConnectError>()) {
+        Refusal::new(Cause::LeaderChanged, "a host that has this machine cannot be reached").with_applied(Applied::No)
+    } else {
+        after_sending()
+    };
+    refusal.caused_by(error)
 }

@@ -1,5 +1,5 @@
-//! Calls to machines that have no replica on the host that the client is connected to. Owns that host's end. `front` has that of
-//! the host with the replica.
+//! Relays calls to machines that have no replica on the host that the client is connected to. This is the sending end.
+//! The end on the host with the replica is in `front`.
 
 mod lost;
 pub mod outgoing;

@@ -1,6 +1,7 @@
-//! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
-//! to a host that has one, and so are the answers. Writes try the `shared` stream first. [`Failover`] decides when a call goes
-//! to another replica.
+//! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between
+//! hosts, to a host that has one, and so are the answers. Writes try the `shared` stream first. [`Failover`] decides
+//! when a call goes to a host that has one, and so are the answers. Writes try `shared_stream` first. [`Failover`]
+//! decides when a call goes
 
 use std::sync::Arc;
 
@@ -47,30 +48,37 @@ use crate::{
     request::{message_bytes_max, set_timeout, timeout},
 };
 
-/// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
-/// this host's identity and certificate.
+/// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port
+/// with this host's identity and certificate.
 const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 /// The service with the host's own subscriptions.
 const EVENTS: &str = "/telegraft.v1.Events/";
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
-/// Metadata of the answer to a forwarded call, for the forwarding host's hints: [`READ`], or `GROUP:HOST` if another host may lead.
+/// Metadata of the answer to a forwarded call, which helps the forwarding host choose a replica next time. It is
+/// [`READ`] if the method is a read, or `GROUP:HOST` if another host probably leads.
 const HINT: &str = "telegraft-forwarded-hint";
 const READ: &str = "read";
-/// Metadata of a call of a module's method that another replica may have carried out already. It is refused unless it is a read.
+/// Metadata of a call of a module's method that another replica may have carried out already. It is refused unless it
+/// is a read.
 pub const MUST_BE_READ: &str = "telegraft-forwarded-read";
 
 /// In the extensions of a call that this host makes to itself, for a deployment.
 #[derive(Clone, Copy)]
 pub struct OwnCall;
 
-/// Forwards a call that the guard admits, if this host does not answer those of its machine.
+/// Has the guard check a call. Then forwards it if another host answers for its machine, and otherwise passes it to
+/// `next`.
 pub async fn forward<F: Future<Output = Response>>(
-    (guard, machines, subscriptions, stopped): (&Guard, &Arc<Machines>, &Subscriptions, &Stopped),
+    guard: &Guard,
+    machines: &Arc<Machines>,
+    subscriptions: &Subscriptions,
+    stopped: &Stopped,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
+    // The state of this host's directory is checked before the credentials. With an outdated directory, the guard would
+    // refuse a new token as wrong, and its client would not try another host.
     let for_rescue = match machines.guard_for_rescue(guard, request.uri().path()) {
         Ok(for_rescue) => for_rescue,
         Err(refusal) => return Status::from(refusal).into_http(),
@@ -81,7 +89,7 @@ pub async fn forward<F: Future<Output = Response>>(
         Err(refusal) => return Status::from(refusal).into_http(),
     };
     let headers = request.headers();
-    // Most calls need no look at their messages.
+    // Most calls cannot need forwarding and name no machine in their metadata, so their messages need not be examined.
     let is_plain = !machines.may_forward()
         && !is_introduced(headers)
         && !headers.contains_key(MACHINE_METADATA)
@@ -96,9 +104,11 @@ pub async fn forward<F: Future<Output = Response>>(
         };
         (revoked, permit)
     };
-    delivery::complete(response, (&machines.shared().host, subscriptions), || proven.map(revoked), stopped)
+    delivery::complete(response, &machines.shared().host, subscriptions, || proven.map(revoked), stopped)
 }
 
+/// Finds a call's machine, and relays the call to another host or passes it to `next`. A call is forwarded at most
+/// twice.
 async fn answer<F: Future<Output = Response>>(
     machines: &Machines,
     request: Request,
@@ -114,19 +124,21 @@ async fn answer<F: Future<Output = Response>>(
     let host = &machines.shared().host;
     let uri = request.uri().clone();
     let may_write = may_write(host, uri.path());
-    let mut hop = machines.next_hop(&name, hops, may_write).await;
-    // A deployment passes any halt, because it cannot ask another host.
+    let mut next_host = machines.next_hop(&name, hops, may_write).await;
+    // A deployment is routed around any halted replica, because unlike a client it cannot turn to another host itself.
     let is_of_deployment = is_of_deployment(&request);
-    if hop.is_none() && hops < 2 && is_of_deployment {
-        hop = machines.around_halt(&name);
+    if next_host.is_none() && hops < 2 && is_of_deployment {
+        next_host = machines.around_halt(&name);
     }
-    // An operator who asks this host about a machine must learn that its replica is broken.
-    if hop.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
-        hop = machines.around_broken_replica(&name);
+    // Applications are routed around a broken replica. An operator who asks this host about the machine is not, and so
+    // learns that the replica is broken.
+    if next_host.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
+        next_host = machines.around_broken_replica(&name);
     }
-    let mut response = match hop {
+    let mut response = match next_host {
         None => next(request).await,
-        // The host that the client has called tries the other replicas.
+        // Only one attempt is made from here. If it fails, the host that the client has called tries the other
+        // replicas.
         Some(peer) if comes_from_host => {
             request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
             relay(request, &peer, host).await
@@ -197,7 +209,8 @@ fn effect(host: &HostState, path: &str) -> Effect {
             matches!(path.strip_prefix(EVENTS), Some("Watch" | "Live"))
                 || options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
         }
-        // The hint may be from another machine or an earlier module, so the receiver has to check it.
+        // The hint may come from another machine or an earlier module, so the receiver must check that the method is a
+        // read. Only hosts with this feature do that.
         None => host.hints.is_read(path) && host.directory.current().supports(ClusterFeature::RepeatedReads),
     };
     if is_read { Effect::Read } else { Effect::Change }
@@ -211,22 +224,27 @@ fn may_write(host: &HostState, path: &str) -> bool {
     }
 }
 
+/// The value of [`HINT`] for the answer to a forwarded call; `None` if there is nothing to tell.
 fn hint(machines: &Machines, name: &str, path: &str) -> Option<HeaderValue> {
     let machine = machines.running_as(name)?;
     if machine.reader.active().is_some_and(|active| active.is_query(path.trim_start_matches('/')) == Some(true)) {
         return Some(HeaderValue::from_static(READ));
     }
     let own = machine.host.id();
-    // This host may be cut off from a majority, so the next voter gets a turn.
+    // If this host knows no leader, it may be cut off from the majority, so it suggests the next voter.
     let next_voter = || {
         let voters = machine.group.members().voters;
         voters.iter().find(|id| **id > own).or(voters.first()).copied()
     };
     let leader = Some(machine.group.leader()).filter(|id| *id != 0).or_else(next_voter)?;
-    (leader != own).then(|| format!("{}:{leader}", machine.group.id).try_into().ok())?
+    if leader == own {
+        return None;
+    }
+    format!("{}:{leader}", machine.group.id).try_into().ok()
 }
 
-/// Takes the hint out of an answer, which is not for the client.
+/// Removes the hint from an answer, since it is not for the client, and remembers it. Returns `None` if there was no
+/// valid one.
 fn take_hint(host: &HostState, path: &str, head: &mut HeaderMap) -> Option<()> {
     match head.remove(HINT)?.to_str().ok()?.split_once(':') {
         Some((group, leader)) => {
@@ -237,8 +255,10 @@ fn take_hint(host: &HostState, path: &str, head: &mut HeaderMap) -> Option<()> {
     Some(())
 }
 
+/// Sends a call to `peer`, and counts the memory of its reply for the client's connection.
 async fn relay(request: Request, peer: &PeerState, host: &HostState) -> Response {
-    // A module's subscriptions are recognized by their responses, and so are the others.
+    // Subscriptions do not count as streams here. They are recognized by their responses, and `events::delivery` counts
+    // them.
     let path = request.uri().path();
     let streams = descriptors::streams_replies(path) && !path.starts_with(EVENTS);
     let account = account_of(request.extensions()).cloned();

@@ -1,5 +1,5 @@
-//! The body of a forwarded request, recorded while it passes, so that another replica can get it too. Owns the bound of that
-//! copy. The body is never read ahead, because the client of a stream may wait for a reply before it sends more.
+//! The body of a forwarded request, recorded while it passes, so that another replica can get it too. Owns the bound of
+//! that copy. The body is never read ahead, because the client of a stream may wait for a reply before it sends more.
 
 use std::{
     sync::Arc,
@@ -15,7 +15,8 @@ use telegraft_server_base::admission::memory::Charge;
 
 use crate::{checks::admission::request::Messages, codec::frames::HEAD_BYTES};
 
-/// A request's body that can be read several times. The copy ends with this value, and the newest reader continues.
+/// A request's body that can be read several times. Dropping this value frees the copy, and the newest reader can
+/// continue.
 pub struct Recording(Arc<Mutex<Source>>);
 
 struct Source {
@@ -50,6 +51,8 @@ impl BodyCopy {
 }
 
 impl Source {
+    /// Reads the next part of the body for the reader with this number, and adds it to the copy while there is room. An
+    /// older reader gets an error, because each part can be read only once.
     fn poll_data(&mut self, reader: u32, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, BoxError>>> {
         if reader != self.newest_reader {
             return Poll::Ready(Some(Err("another replica gets the rest of the request".into())));
@@ -88,7 +91,8 @@ impl Recording {
         self.0.lock().recorded.is_some()
     }
 
-    /// The body from its beginning. It fails if the recording is not whole, so no replica takes a part for the whole request.
+    /// The body from its beginning. It fails if the recording is not whole, so no replica takes a part for the whole
+    /// request.
     pub fn replay(&self) -> Body {
         let mut source = self.0.lock();
         let Some(beginning) = source.recorded.as_ref().map(|recorded| Bytes::copy_from_slice(&recorded.bytes)) else {

@@ -1,9 +1,11 @@
-//! The replies to relayed calls, on the host that their client is connected to. Owns that a client that does not read them
-//! uses up only its own memory, and nothing that the clients of this host share on the way to another one.
+//! Receives the replies to relayed calls, on the host that their client is connected to. A client that does not read
+//! its replies must use up only its own memory, and not the flow control window of the connection between the hosts,
+//! which all clients share.
 //!
-//! A single reply is read at once, whatever its client does. A stream is read only as fast as its client reads, so up to a
-//! window of it waits in the transport. That window counts for the client's connection, and all such windows together are smaller
-//! than that of the connection between the hosts. `events::delivery` does the same for subscriptions.
+//! A single reply is read at once, whatever its client does. A stream is read only as fast as its client reads, so up
+//! to a window of it waits in the transport. That window counts for the client's connection, and all such windows
+//! together are smaller than that of the connection between the hosts. `events::delivery` does the same for
+//! subscriptions.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -20,7 +22,8 @@ use telegraft_server_member::calling::identity::RELAY_WINDOW_BYTES;
 
 use crate::events::subscriptions::POSITION_METADATA;
 
-/// Waits for the response to a relayed call, whose method `streams` its replies or not, and counts it for `account`.
+/// Waits for the response to a relayed call, and counts its memory for `account`. `streams` is whether the method
+/// streams its replies. The responses of subscriptions and of calls that have failed at once are returned unchanged.
 ///
 /// # Errors
 ///

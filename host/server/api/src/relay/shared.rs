@@ -1,5 +1,6 @@
-//! Small writes to a machine that has no replica here share one stream to its leader, like those of followers. That saves both hosts
-//! a gRPC call. Owns which calls try that way. One that is not taken there has had no effect, and is forwarded by itself (`outgoing`).
+//! Small writes to a machine that has no replica here share one stream to its leader, like those of followers. That
+//! saves both hosts a gRPC call. This file decides which calls try that stream. A write that the leader does not accept
+//! there has had no effect, and is forwarded as a gRPC call of its own (`outgoing`).
 
 use std::time::Duration;
 
@@ -39,11 +40,13 @@ use crate::{
 const CALL_BYTES_MAX: usize = 64 << 10;
 const BY_NAME: &str = "/telegraft.v1.Telegraft/ClientRequest";
 
-/// Has a write applied by the host `to`. Returns `None` if it has to be forwarded by itself.
+/// Sends a write to the host `to` on the shared stream. Returns `None` if the write has had no effect, and has to be
+/// forwarded as a gRPC call of its own.
 pub async fn write(
     machines: &Machines,
     to: &PeerState,
-    (who, weight): (&Who, Weight),
+    who: &Who,
+    weight: Weight,
     call: &WriteCall,
     timeout: Option<Duration>,
 ) -> Option<Result<CallReply, Refusal>> {
@@ -54,7 +57,7 @@ pub async fn write(
     }
     let context = Context::current();
     let write = RelayedWrite {
-        // The method may be a read, which needs less.
+        // A caller who may not write is not refused here, because the method may be a read, which needs less.
         caller: who.calling(host, Permission::Write, &call.machine).ok()?,
         call: call.encode_to_vec().into(),
         directory_index: directory.index,
@@ -72,8 +75,8 @@ pub async fn write(
     })
 }
 
-/// Like [`write()`], for a client's request for the machine `name` that may be a write. Returns the request if it has to be forwarded
-/// by itself.
+/// Like [`write()`], for a client's undecoded request for the machine `name` that may be a write. Returns the request
+/// as the error if it has to be forwarded as a gRPC call of its own.
 pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
     let path = request.uri().path();
     // Other methods of the host may take several messages.
@@ -96,6 +99,7 @@ pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Re
     Err(Request::from_parts(head, Body::from(framed(PLAIN, &message))))
 }
 
+/// Sends the `message` of a request as a write, and encodes the reply. Returns `None` like [`write()`].
 async fn respond(
     machines: &Machines,
     to: &PeerState,
@@ -107,15 +111,15 @@ async fn respond(
     let call = if is_by_name {
         WriteCall::decode(message).ok()?
     } else {
-        let names = (name.to_owned(), head.uri.path().trim_start_matches('/').to_owned());
+        let method = head.uri.path().trim_start_matches('/').to_owned();
         let headers = MetadataMap::from_headers(std::mem::take(&mut head.headers));
-        let call = metadata::write_call(names, &headers, message);
+        let call = metadata::write_call(name.to_owned(), method, &headers, message);
         head.headers = headers.into_headers();
         call.ok()?
     };
     let account = account_of(&head.extensions).ok()?;
-    let caller = (&Who::of(&head.extensions), account.weight());
-    let response = match write(machines, to, caller, &call, timeout(&head.headers)).await? {
+    let who = Who::of(&head.extensions);
+    let response = match write(machines, to, &who, account.weight(), &call, timeout(&head.headers)).await? {
         Ok(reply) if is_by_name => unary::response(tonic::Response::new(reply.encode_to_vec().into())),
         Ok(reply) => match (unary::response(metadata::response(reply)), Compression::of_grpc(&head.headers)) {
             (response, Some(compression)) => compress_replies(response, compression, account.clone()),

@@ -1,6 +1,7 @@
 //! `grpc.health.v1`: whether the host and its services can take requests. A watcher may name a service that no module
 //! has yet: it is notified when a module with that service is activated, and when the service is gone. The name
-//! `machine/NAME` stands for one machine. When the host stops, watchers are told that nothing serves, and their streams end.
+//! `machine/NAME` stands for one machine. When the host stops, watchers are told that nothing serves, and their streams
+//! end.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -69,7 +70,7 @@ impl Reporter {
         let mut phase = self.machines.shared().host.leading.watch_phase();
         let mut startup = self.machines.startup.subscribe();
         loop {
-            // Damage can replace it.
+            // `main` is looked up again each time, because a rebuild after damage replaces it.
             let main = self.machines.main();
             let watched = main.map(|main| (main.group.watch_leadership(), main.group.status.subscribe()));
             self.look();
@@ -85,10 +86,12 @@ impl Reporter {
         }
     }
 
+    /// Computes the health of all services, and notifies the watchers if it has changed.
     fn look(&self) {
         let of_host = status(self.machines.not_ready());
         let own = self.own.iter().map(|name| (name.clone(), of_host));
-        // Thousands of machines may have the same module.
+        // Thousands of machines may have the same module, so they are grouped by it. A module serves if one of them
+        // does.
         let mut modules = BTreeMap::new();
         let serves = self.machines.check_directory().is_ok() && !self.machines.shared().host.leading.is_stopping();
         for machine in self.machines.all() {
@@ -124,7 +127,8 @@ fn status(not_ready: Option<String>) -> ServingStatus {
     }
 }
 
-/// Reduces the health of all services to one value per name, the best one: several machines may have modules with the same service.
+/// Reduces the health of all services to one value per name, the best one: several machines may have modules with the
+/// same service.
 fn best_of(found: impl Iterator<Item = (String, ServingStatus)>) -> BTreeMap<String, ServingStatus> {
     let mut best = BTreeMap::new();
     for (name, status) in found {

@@ -54,26 +54,26 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
             }
             None => {
                 let asks_others = self.machines.some_are_elsewhere();
-                let _turn = if asks_others { Some(host.ports.bounds.begin_inspection().await?) } else { None };
+                let _permit = if asks_others { Some(host.ports.bounds.begin_inspection().await?) } else { None };
                 services::of_cluster(&self.machines, |name| who.may(host, Permission::Describe, name)).await
             }
         };
         let digests: Vec<Bytes> = modules.iter().map(|module| module.digest.clone()).collect();
-        let mut built = self.built.lock();
-        if let Some(routes) = built.get(&digests) {
+        let mut cache = self.built.lock();
+        if let Some(routes) = cache.get(&digests) {
             return Ok(routes.clone());
         }
         let routes = Self::build(&modules)
             .map_err(|e| Refusal::defect("the modules' descriptors cannot be served").caused_by(e))?;
-        if built.len() >= BUILT_MAX {
-            built.clear();
+        if cache.len() >= BUILT_MAX {
+            cache.clear();
         }
-        built.insert(digests, routes.clone());
+        cache.insert(digests, routes.clone());
         Ok(routes)
     }
 
-    /// Builds the service. Leaves out a module whose definitions contradict those of an earlier one, or that the library
-    /// refuses, for example because a message has no name.
+    /// Builds the service. Leaves out a module whose definitions contradict those of an earlier one, or that the
+    /// library refuses, for example because a message has no name.
     fn build(modules: &[ModuleService]) -> Result<Routes, Box<dyn Error + Send + Sync>> {
         let mut files = FileDescriptorSet::default();
         let mut builder = tonic_reflection::server::Builder::configure().include_reflection_service(false);
@@ -92,7 +92,8 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
     }
 }
 
-/// Whether the library describes services with these descriptors. It would refuse all modules because of one.
+/// Whether the reflection library accepts these descriptors. Each module is checked alone, because one bad module would
+/// make the library refuse all of them.
 fn is_accepted(descriptors: &[u8]) -> bool {
     let builder = tonic_reflection::server::Builder::configure().include_reflection_service(false);
     builder.register_encoded_file_descriptor_set(descriptors).build_v1().is_ok()

@@ -2,10 +2,10 @@
 //! loopback that asks nobody for a token. CORS alone only keeps the page from reading some answers, so the host refuses
 //! such requests before they have an effect:
 //!
-//! - A browser names the page in `Origin` with every POST, and with a script's GET to another origin. The origin must be
-//!   allowed, have a project's domain, or be that of the console: a member's client address, or the request's own under a name
-//!   that this host knows.
-//!   Any page can get the request's own origin under another name, by DNS rebinding: its name changes to the host's address.
+//! - A browser names the page in `Origin` with every POST, and with a script's GET to another origin. The origin must
+//!   be allowed, have a project's domain, or be that of the console: a member's client address, or the request's own
+//!   under a name that this host knows. Any page can get the request's own origin under another name, by DNS rebinding:
+//!   its name changes to the host's address.
 //! - A GET for an image, a script or a link has no `Origin`. To loopback and with TLS, it has `Sec-Fetch-Site`.
 //! - A GET after DNS rebinding has neither. Its `Host` has the page's name, which this host does not know.
 
@@ -68,12 +68,17 @@ impl Browsers {
 
     /// Whether `origin` is that of a project's page, at any port.
     fn is_site(&self, origin: &str) -> bool {
-        let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://").filter(|_| !self.only_tls));
-        self.sites.as_ref().zip(address).is_some_and(|(sites, address)| sites.at(address).is_some())
+        let address = match origin.split_once("://") {
+            Some(("https", address)) => address,
+            Some(("http", address)) if !self.only_tls => address,
+            _ => return false,
+        };
+        self.sites.as_ref().is_some_and(|sites| sites.at(address).is_some())
     }
 
-    /// Whether projects' domains count. They need a confirmed `directory`, unless they give no access because all callers need
-    /// credentials.
+    /// Whether pages under projects' domains may call this host. That needs a confirmed `directory`, since an outdated
+    /// one may list a domain that was removed. No confirmation is needed if all callers need credentials, because a
+    /// domain alone then gives no access.
     fn trusts_sites(&self, directory: Option<&Confirmed>) -> bool {
         let access = self.host.as_ref().map(|host| &host.settings.access);
         directory.is_some() || access.is_none_or(|access| access.required && access.anonymous.is_empty())
@@ -81,11 +86,13 @@ impl Browsers {
 
     /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory.
     pub fn rests_on_project<B>(&self, request: &Request<B>) -> bool {
-        !self.trusts_sites(None)
-            && match request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok()) {
-                Some(origin) => !allows(&self.origins, origin) && self.is_site(origin),
-                None => request.method() != Method::POST && !self.only_tls && self.site_of(request).is_some(),
-            }
+        if self.trusts_sites(None) {
+            return false;
+        }
+        match request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok()) {
+            Some(origin) => !allows(&self.origins, origin) && self.is_site(origin),
+            None => request.method() != Method::POST && !self.only_tls && self.site_of(request).is_some(),
+        }
     }
 
     /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
@@ -129,7 +136,7 @@ impl Browsers {
             {
                 return Ok(());
             }
-            // A browser does not show the refusal to the page.
+            // A browser does not show the refusal to the page, so it is logged, once for each origin.
             let mut refused = self.refused.lock();
             if refused.len() < REFUSED_MAX && refused.insert(cut(origin, ORIGIN_BYTES_SHOWN_MAX).to_owned()) {
                 tracing::warn!(origin = cut(origin, ORIGIN_BYTES_SHOWN_MAX), "{REFUSED_ORIGIN}");
@@ -144,28 +151,26 @@ impl Browsers {
         if request.method() == Method::POST { Ok(()) } else { self.check_name(request, directory) }
     }
 
-    /// Checks the name under which a request without `Origin` has come. With TLS, a browser itself checks that it is the
-    /// host's.
+    /// Checks the name under which a request without `Origin` has come. With TLS, a browser itself checks that it is
+    /// the host's.
     ///
     /// # Errors
     ///
     /// Fails if this host does not know the name.
     pub fn check_name<B>(&self, request: &Request<B>, directory: Option<&Confirmed>) -> Result<(), Failure> {
-        match called(request).map(|address| name_in(address).unwrap_or_default()) {
-            Some(name)
-                if !self.only_tls
-                    && !is_address(&name)
-                    && !allows(&self.names, &name)
-                    && self.site_of(request).is_none_or(|_| !self.trusts_sites(directory)) =>
-            {
-                let message = format!(
-                    "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
-                     or if the name is yours, add it to web.allowed_names, or to the domains of a project"
-                );
-                Err(Failure::of_http(StatusCode::FORBIDDEN, message))
-            }
-            _ => Ok(()),
+        let Some(address) = called(request) else { return Ok(()) };
+        let name = name_in(address).unwrap_or_default();
+        if self.only_tls || is_address(&name) || allows(&self.names, &name) {
+            return Ok(());
         }
+        if self.site_of(request).is_some() && self.trusts_sites(directory) {
+            return Ok(());
+        }
+        let message = format!(
+            "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
+             or if the name is yours, add it to web.allowed_names, or to the domains of a project"
+        );
+        Err(Failure::of_http(StatusCode::FORBIDDEN, message))
     }
 }
 
@@ -184,8 +189,8 @@ fn is_address(name: &str) -> bool {
     name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
 }
 
-/// The layer that answers preflight requests and adds the headers of CORS, for requests that have passed the check. It does
-/// not allow credentials that a browser adds by itself: a page has only the token that it sends.
+/// The layer that answers preflight requests and adds the headers of CORS, for requests that have passed the check. It
+/// does not allow credentials that a browser adds by itself: a page has only the token that it sends.
 pub fn cors() -> CorsLayer {
     CorsLayer::new()
         .allow_origin(AllowOrigin::mirror_request())

@@ -1,7 +1,7 @@
 //! Connect's requests and responses, unary and streaming, as those of a gRPC call.
 //!
-//! A request's body is read and converted only when a service asks for it, so a call that is refused for its headers costs
-//! no more than over gRPC. If that fails, the service sees a broken body, and the client gets the reason.
+//! A request's body is read and converted only when a service asks for it, so a call that is refused for its headers
+//! costs no more than over gRPC. If that fails, the service sees a broken body, and the client gets the reason.
 
 use std::sync::{Arc, OnceLock};
 
@@ -38,36 +38,37 @@ use crate::{
 /// Answers a request that is neither gRPC nor gRPC-Web.
 pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body>) -> Response<Body> {
     let (mut request, body) = request.into_parts();
-    let read = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
-    let (head, account) = match read {
-        Ok(read) => read,
+    let parsed = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
+    let (head, account) = match parsed {
+        Ok(parsed) => parsed,
         Err(failure) => return unread(failure, Form::of_stream(&request)),
     };
     for of_grpc in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout"] {
         request.headers.remove(of_grpc);
     }
     let inside = Inside { timeout: head.timeout, ..inside };
-    let found = methods.find(&head, &request, &inside).await;
+    let lookup = methods.find(&head, &request, &inside).await;
     let bytes_max = methods.bytes_max(&head.method);
     let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
     let deadline = inside.deadline();
     let is_stream = call.head.form.is_stream;
-    let answered = match found {
+    let grpc_response = match lookup {
         Err(refusal) => Status::from(refusal).into_http(),
-        Ok(found) => {
-            let module = match call.take(found) {
+        Ok(lookup) => {
+            let module = match call.take(lookup) {
                 Ok(module) => module,
                 Err(failure) => return failure.into_response(),
             };
-            // A stream may be idle for long, if HTTP/2 probes its connection.
+            // A stream over HTTP/2 may be idle for long, because HTTP/2's pings notice a client that is gone.
             let body = if is_stream && request.version == Version::HTTP_2 { body } else { inside.timed(body) };
             let body = if is_stream { call.requests(body, module) } else { call.request(body, module) };
             inside.call(request, body).await
         }
     };
-    let (answered, body) = answered.into_parts();
-    // The form of a call to a module may be checked only now.
-    let wrong_form = if answered.headers.contains_key(POSITION_METADATA) {
+    let (grpc_response, body) = grpc_response.into_parts();
+    // Whether a module's method streams may be known only now: from the response of a subscription, or from the failure
+    // with which the request's body was broken off.
+    let wrong_form = if grpc_response.headers.contains_key(POSITION_METADATA) {
         call.check_form(true).err()
     } else {
         call.failure.get().filter(|failure| failure.is_of_form()).cloned()
@@ -77,15 +78,16 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     }
     let mut replies = Replies { call, frames: Frames::new(body, usize::MAX), deadline };
     // A call that fails at once has its status among the headers.
-    if answered.headers.contains_key(Status::GRPC_STATUS) {
-        replies.frames.trailers.clone_from(&answered.headers);
+    if grpc_response.headers.contains_key(Status::GRPC_STATUS) {
+        replies.frames.trailers.clone_from(&grpc_response.headers);
     }
     let mut response = if is_stream { replies.stream() } else { replies.single().await };
-    pass_metadata(&answered.headers, response.headers_mut());
+    pass_metadata(&grpc_response.headers, response.headers_mut());
     response
 }
 
-/// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last message.
+/// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last
+/// message.
 fn unread(failure: Failure, stream: Option<Form>) -> Response<Body> {
     let Some(form) = stream else { return failure.into_response() };
     let end = framed(END_OF_STREAM, json!({"error": failure.to_json()}).to_string().as_bytes());
@@ -116,22 +118,25 @@ struct Call {
 }
 
 impl Call {
-    /// Takes what is known of the method. Returns its module, if the messages need that.
-    fn take(&self, found: Found) -> Result<Option<Module>, Failure> {
-        match (found.method, &found.module) {
+    /// Stores the method if it is known already, and checks the request's form. Returns the method's module, if
+    /// converting the messages needs it.
+    fn take(&self, lookup: Found) -> Result<Option<Module>, Failure> {
+        match (lookup.method, &lookup.module) {
             (Some(method), _) => self.set_method(method)?,
             (None, None) => self.check_form(false)?,
             (None, Some(_)) => {}
         }
-        Ok(found.module)
+        Ok(lookup.module)
     }
 
     /// Finds the method in its module, unless it is known.
     async fn find_method(&self, module: Option<&Module>) -> Result<(), Failure> {
-        match module.filter(|_| self.method.get().is_none()) {
-            Some(module) => self.set_method(module.method(&self.head.method).await?),
-            None => Ok(()),
+        if let Some(module) = module
+            && self.method.get().is_none()
+        {
+            return self.set_method(module.method(&self.head.method).await?);
         }
+        Ok(())
     }
 
     fn set_method(&self, method: MethodDescriptor) -> Result<(), Failure> {
@@ -147,6 +152,7 @@ impl Call {
         Ok(())
     }
 
+    /// Checks that the request's content type is one for streams if and only if its method `streams`.
     fn check_form(&self, streams: bool) -> Result<(), Failure> {
         let advice = match (streams, self.head.form.is_stream) {
             (true, false) => "streams: use application/connect+json or application/connect+proto",
@@ -158,7 +164,7 @@ impl Call {
 
     /// The descriptor with which messages are converted; `None` if they are binary.
     fn for_json(&self) -> Option<&MethodDescriptor> {
-        self.method.get().filter(|_| self.head.form.is_json)
+        if self.head.form.is_json { self.method.get() } else { None }
     }
 
     /// The gRPC body for a unary request.
@@ -189,21 +195,23 @@ impl Call {
         self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), module), next))
     }
 
+    /// Makes a gRPC body of framed messages. The first failure is stored, so that the client gets it instead of the
+    /// service's complaint about a broken body.
     fn body(self: &Arc<Self>, messages: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
         let call = self.clone();
         let noted = move |failure: Failure| call.failure.get_or_init(|| failure).status.clone();
         Body::new(StreamBody::new(messages.map_ok(Frame::data).map_err(noted)))
     }
 
-    /// A request's message as gRPC has it. It is decompressed and converted in one piece of work, so that only what the
-    /// client has sent waits for a turn.
+    /// Converts a request's message to a gRPC frame. Decompression and conversion are one piece of work, so that only
+    /// the bytes that the client has sent wait for a thread, and not the inflated message.
     async fn for_grpc(
         &self,
         mut message: Bytes,
         is_compressed: bool,
         module: Option<&Module>,
     ) -> Result<Bytes, Failure> {
-        let compression = self.head.compression.filter(|_| is_compressed);
+        let compression = if is_compressed { self.head.compression } else { None };
         let bytes_max = self.bytes_max;
         let input = self.for_json().map(MethodDescriptor::input);
         let bytes = match (compression, &input) {
@@ -222,7 +230,8 @@ impl Call {
             Ok(binary.map(|message| framed(PLAIN, &message)))
         };
         let converted = aside::run(bytes, convert).await?;
-        // The JSON may fit a module that the replica does not have yet.
+        // The JSON may fit a newer module that the replica has not activated yet. The client is then told that the
+        // module has changed, instead of that its JSON is wrong.
         if let (Err(_), Some(module)) = (&converted, module)
             && self.method.get() != Some(&module.newest(&self.head.method).await?)
         {
@@ -290,6 +299,7 @@ impl Replies {
     /// The response to a unary request.
     async fn single(mut self) -> Response<Body> {
         let reply = match self.next().await {
+            // The status after the reply decides whether the call has succeeded.
             Ok(Some(reply)) => self.next().await.map(|_| reply),
             Ok(None) => Err(broken_off()),
             Err(failure) => Err(failure),
@@ -299,7 +309,9 @@ impl Replies {
             Err(failure) => return failure.into_response(),
         };
         let mut response = response(head.form.content_type, Body::new(Full::new(reply)));
-        if let Some(used) = head.accepted.filter(|_| flags == COMPRESSED) {
+        if flags == COMPRESSED
+            && let Some(used) = head.accepted
+        {
             response.headers_mut().insert(head.form.encoding_header(), HeaderValue::from_static(used.name()));
         }
         response
@@ -327,7 +339,7 @@ impl Replies {
     }
 }
 
-/// The failure of a call whose response ended without a status, which only that of another host can.
+/// The failure of a call whose response has ended without a status. That happens only to a response from another host.
 fn broken_off() -> Failure {
     let message = "the host that has this machine became unreachable during the call, so a write may have been applied";
     Refusal::new(Cause::LeaderChanged, message).with_applied(Applied::Unknown).into()

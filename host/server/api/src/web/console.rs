@@ -1,5 +1,6 @@
-//! The console's files (docs/operating/console.md), which `make console` bundles from `console/`. They are public, and any page may
-//! link to them; the console's calls are checked like all others. Owns what a browser lets the console do.
+//! The console's files (docs/operating/console.md), which `make console` bundles from `console/`. They are public, and
+//! any page may link to them; the console's calls are checked like all others. A content security policy limits what
+//! the console itself may load and call.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, header, uri::Authority};
@@ -22,10 +23,11 @@ const FILES: [(&str, &str, &str); 4] = [
     ("/ui/licenses.txt", "text/plain; charset=utf-8", bundled!("licenses.txt")),
 ];
 const PAGE: &str = bundled!("index.html");
-/// Where the page gets the client addresses of the hosts. It needs them before its own host fails, also for a caller who may
-/// not list the hosts.
+/// Where the page gets the client addresses of the hosts. It needs them before its own host fails, also for a caller
+/// who may not list the hosts.
 const HOSTS: &str = "{hosts}";
-/// The page loads only its own files, is never shown in a frame, and calls only its own host and the members, which follow.
+/// The page loads only its own files, is never shown in a frame, and calls only its own host and the members, which
+/// follow.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'; connect-src 'self'";
 
@@ -49,7 +51,8 @@ pub fn answer<B>(request: &Request<B>, browsers: &Browsers) -> Response<Body> {
             ("text/html; charset=utf-8", PAGE.replace(HOSTS, &addresses.join(" ")).into())
         }
     };
-    // A policy cannot name an IPv6 address. A source without a scheme has that of the page, which leaves out a WebSocket.
+    // A content security policy cannot name an IPv6 address, so any host with that port is allowed. A source without a
+    // scheme has the page's scheme, so WebSockets are listed separately.
     let source = |member: &Authority| {
         let address = match member.port_u16() {
             Some(port) if member.host().starts_with('[') => format!("*:{port}"),

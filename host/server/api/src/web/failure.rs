@@ -78,7 +78,8 @@ impl Failure {
         let details = tonic_types::pb::Status::decode(self.status.details()).unwrap_or_default().details;
         let details = details.iter().map(|detail| {
             let name = detail.type_url.rsplit('/').next().unwrap_or_default();
-            let known = descriptors::POOL.get_message_by_name(name).filter(|_| name.starts_with("google.rpc."));
+            let known =
+                if name.starts_with("google.rpc.") { descriptors::POOL.get_message_by_name(name) } else { None };
             let message = known.and_then(|known| DynamicMessage::decode(known, detail.value.as_slice()).ok());
             let mut json = json!({"type": name, "value": STANDARD_NO_PAD.encode(&detail.value)});
             if let Some(debug) = message.and_then(|message| serde_json::to_value(message).ok()) {

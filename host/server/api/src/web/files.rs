@@ -1,4 +1,5 @@
-//! The requests for a project's files. Owns who may upload: a user who may write to the machine, and whom its module allows to.
+//! Uploads and downloads of a project's files. A user may upload a file if the user may write to its machine, and the
+//! machine's module allows that file.
 
 use std::sync::Arc;
 
@@ -32,7 +33,8 @@ use super::{
 };
 use crate::codec::metadata::CONSISTENCY;
 
-/// The same for a machine that is missing and one that takes no files, so that it does not tell which machines exist.
+/// The message for a machine that is missing, and for one that takes no files. It is the same for both, so that it does
+/// not reveal which machines exist.
 const NO_MACHINE: &str = "the project has no machine of this name that takes files. An upload creates no machine: if a \
                           template creates it at the first write, send a write first";
 
@@ -69,11 +71,12 @@ impl Transfer<'_> {
         let project = self.directory.project(self.project).unwrap_or_default();
         if head.method != Method::POST {
             let Routes { features, machines, .. } = self.routes;
-            let found = download::answer(&features.files, machines, &self.directory, &project, &head).await?;
-            return Ok(unbuffered(found.map(|content| Body::new(StreamBody::new(content.map_ok(Frame::data))))));
+            let download = download::answer(&features.files, machines, &self.directory, &project, &head).await?;
+            return Ok(unbuffered(download.map(|content| Body::new(StreamBody::new(content.map_ok(Frame::data))))));
         }
         let body = Incoming::new(body);
-        let early = match self.admit(project, &head).await {
+        // Unless the file is stored, the response is ready before the body has been read.
+        let early_response = match self.admit(project, &head).await {
             Err(failure) => Err(failure),
             Ok((_, verdict)) if verdict.status() != StatusCode::OK => Ok(verdict),
             Ok((upload, _)) if upload.offer.is_check => {
@@ -88,10 +91,11 @@ impl Transfer<'_> {
             }
         };
         body.linger();
-        early
+        early_response
     }
 
-    /// Checks an upload. Returns it with the response of the module's method.
+    /// Checks an upload, and asks the module whether it allows it. Returns the upload with the module's response, which
+    /// is a refusal unless its status is 200.
     async fn admit(&self, project: Project, head: &Parts) -> Result<(Upload, Response<Body>), Failure> {
         let Routes { features, machines, guard, .. } = self.routes;
         self.browsers.check(&Request::from_parts(head.clone(), ()), Some(&self.directory))?;
@@ -112,8 +116,8 @@ impl Transfer<'_> {
         }
         let record =
             machines.directory_with(&offer.machine).await.machine(&offer.machine).cloned().ok_or_else(unknown)?;
-        let question = question(head, method, &offer)?;
-        let verdict = connect::answer(self.inside.clone(), self.methods.clone(), question).await;
+        let call = question(head, method, &offer)?;
+        let verdict = connect::answer(self.inside.clone(), self.methods.clone(), call).await;
         let actor = who.identity().and_then(|identity| identity.actor.as_ref());
         let uploader = actor.map(|actor| actor.principal.clone()).unwrap_or_default();
         let files = features.files.clone();
@@ -122,7 +126,8 @@ impl Transfer<'_> {
     }
 }
 
-/// The call of a module's method, with only the credentials of the upload.
+/// The call that asks a module's method whether it allows an upload. Of the upload's headers it has only the
+/// credentials.
 fn question(head: &Parts, method: &str, offer: &Offer) -> Result<Request<Body>, Refusal> {
     let mut call = Request::post(format!("/{method}"))
         .header(header::CONTENT_TYPE, "application/json")

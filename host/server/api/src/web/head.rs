@@ -94,6 +94,7 @@ impl Head {
     }
 }
 
+/// The full name of the method that a path names, such as `chat.v1.Chat/SendMessage`.
 fn method_in(path: &str) -> Result<String, Failure> {
     let is_name =
         |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._".contains(&b));
@@ -108,6 +109,7 @@ fn method_in(path: &str) -> Result<String, Failure> {
     Ok(method.to_owned())
 }
 
+/// The form that a content type stands for. The error tells clients of gRPC and gRPC-Web why they have ended up here.
 fn form_of(content_type: &str) -> Result<Form, Failure> {
     let (name, parameter) = content_type.split_once(';').unwrap_or((content_type, ""));
     let is_utf8 = ["", "charset=utf-8"].iter().any(|known| known.eq_ignore_ascii_case(parameter.trim()));
@@ -154,7 +156,10 @@ fn read_query(query: &str) -> Result<(Form, Option<Bytes>, Option<Compression>),
 
 fn timeout_of(text: &str) -> Result<Duration, Refusal> {
     let is_number = text.len() <= TIMEOUT_DIGITS_MAX && text.bytes().all(|b| b.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number).map(Duration::from_millis).ok_or_else(|| {
-        Refusal::bad_call(format!("`connect-timeout-ms` must have 1 to {TIMEOUT_DIGITS_MAX} digits, but is `{text}`"))
-    })
+    match text.parse() {
+        Ok(millis) if is_number => Ok(Duration::from_millis(millis)),
+        _ => Err(Refusal::bad_call(format!(
+            "`connect-timeout-ms` must have 1 to {TIMEOUT_DIGITS_MAX} digits, but is `{text}`"
+        ))),
+    }
 }

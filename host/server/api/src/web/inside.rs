@@ -28,7 +28,7 @@ const NOT_PASSED: [&str; 11] = [
     "accept-encoding",
 ];
 
-/// The gRPC services, for one request.
+/// Makes gRPC calls on behalf of one request in another protocol, within that request's time limits.
 #[derive(Clone)]
 pub struct Inside {
     /// Answers the call.
@@ -44,15 +44,16 @@ pub struct Inside {
 impl Inside {
     /// Makes the gRPC call, with the request's headers and extensions. `body` has gRPC's messages.
     pub async fn call(self, mut head: Parts, body: Body) -> Response<Body> {
-        (head.method, head.version) = (Method::POST, Version::HTTP_2);
+        head.method = Method::POST;
+        head.version = Version::HTTP_2;
         head.uri = head.uri.path().parse().unwrap_or_default();
         for name in NOT_PASSED {
             head.headers.remove(name);
         }
         head.headers.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
         head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        if let Some(all) = self.timeout {
-            set_timeout(&mut head.headers, all.saturating_sub(self.arrived.elapsed()));
+        if let Some(timeout) = self.timeout {
+            set_timeout(&mut head.headers, timeout.saturating_sub(self.arrived.elapsed()));
         }
         let call = self.front.call(Request::from_parts(head, body));
         let Ok(response) = until(self.deadline(), call).await.unwrap_or_else(|late| Ok(late.into_http()));
@@ -66,12 +67,12 @@ impl Inside {
 
     /// A body that fails if it is not complete in time. Over HTTP/1.1, nothing else would notice a client that is gone.
     pub fn timed(&self, body: Body) -> Body {
-        let end = self.arrived + self.body_time_max;
-        let most = self.body_time_max;
+        let deadline = self.arrived + self.body_time_max;
+        let time_limit = self.body_time_max;
         let next = move |mut body: Body| async move {
-            let frame = timeout_at(end, body.frame()).await.map_err(|_| {
-                let most = format_duration(most);
-                let message = format!("the request's body did not arrive within {most} (requests.timeout_max)");
+            let frame = timeout_at(deadline, body.frame()).await.map_err(|_| {
+                let time_limit = format_duration(time_limit);
+                let message = format!("the request's body did not arrive within {time_limit} (requests.timeout_max)");
                 Refusal::new(Cause::Deadline, message)
             })?;
             Ok::<_, Status>(frame.transpose()?.map(|frame| (frame, body)))
@@ -84,7 +85,8 @@ impl Inside {
 ///
 /// # Errors
 ///
-/// Fails at the client's deadline. Services answer before it, and say more, unless the request itself was slow.
+/// Fails at the client's deadline. Services usually answer before that, with a more specific error, unless the request
+/// itself was slow to arrive.
 pub async fn until<T>(deadline: Option<Instant>, part: impl Future<Output = T>) -> Result<T, Status> {
     let Some(deadline) = deadline else { return Ok(part.await) };
     timeout_at(deadline, part).await.map_err(|_| {

@@ -1,8 +1,8 @@
 //! Finds the descriptor of a method, which JSON, streams and GET need.
 //!
-//! A caller learns nothing about a module from this that the services would not tell it. A module on this host is looked at
-//! only when a service reads the request, so after the call was admitted. A module on other hosts is described by a call
-//! with the caller's own headers.
+//! The lookup must not tell a caller more about a module than the services would. So a module on this host is examined
+//! only when a service reads the request's body, which is after the call was admitted. For a module on other hosts,
+//! this host calls `Modules/Describe` with the caller's own headers.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -47,7 +47,7 @@ pub struct Found {
 pub struct Module {
     methods: Arc<Methods>,
     machine: String,
-    /// The request, if the machine is on other hosts.
+    /// If the module has to be described by a call: the client's request, whose credentials that call uses.
     elsewhere: Option<Box<(Parts, Inside)>>,
 }
 
@@ -60,7 +60,7 @@ impl Module {
     pub async fn method(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
         match self.look(method, false).await {
             Err(refusal) if refusal.cause == Cause::NotServed && self.elsewhere.is_some() => {}
-            found => return found,
+            result => return result,
         }
         self.newest(method).await
     }
@@ -74,6 +74,8 @@ impl Module {
         Box::pin(self.look(method, true)).await
     }
 
+    /// Finds a method in the module that a replica has active. If it `catches_up`, the replica first applies all
+    /// committed entries.
     async fn look(&self, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let Some((request, inside)) = self.elsewhere.as_deref() else {
             return self.methods.here(&self.machine, method, catches_up).await;
@@ -156,7 +158,7 @@ impl Methods {
             Err(refusal) if matches!(refusal.cause, NotServed | NoSuchTarget | BadCall | Unauthenticated | Denied) => {
                 Ok(false)
             }
-            found => found.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 
@@ -172,28 +174,29 @@ impl Methods {
         if catches_up {
             calls.catch_up(None).await?;
         }
+        // This fails with the refusal that a gRPC call of the method would get.
         calls.is_query(method, None).await?;
         let active = calls.reader.active().ok_or_else(|| not_served(method))?;
         let pool = active.service.pool.clone();
         method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)
     }
 
-    /// The descriptors of a module, which `decode` returns if they are not kept.
+    /// The checked descriptors of a module. `decode` provides them if they are not cached.
     async fn checked(
         &self,
         digest: String,
         decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
     ) -> Result<DescriptorPool, Refusal> {
-        let kept = self.kept.lock().get(&digest).cloned();
-        if let Some(pool) = kept {
+        let cache = self.kept.lock().get(&digest).cloned();
+        if let Some(pool) = cache {
             return Ok(pool);
         }
         let pool = aside::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
-        let mut kept = self.kept.lock();
-        if kept.len() >= KEPT_MAX {
-            kept.clear();
+        let mut cache = self.kept.lock();
+        if cache.len() >= KEPT_MAX {
+            cache.clear();
         }
-        kept.insert(digest, pool.clone());
+        cache.insert(digest, pool.clone());
         Ok(pool)
     }
 }
@@ -209,10 +212,10 @@ fn not_served(method: &str) -> Refusal {
 /// Asks for the description of a machine's active module, in the name of a request's caller.
 async fn describe(machine: &str, mut request: Parts, inside: Inside) -> Result<ModuleDescription, Refusal> {
     request.uri = http::Uri::from_static(DESCRIBE);
-    let asked = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
-    let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(asked))).await.into_parts();
+    let message_frame = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
+    let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(message_frame))).await.into_parts();
     if let Some(status) = Status::from_header_map(&head.headers) {
-        // The call itself has not been made, whatever became of this one.
+        // The client's own call has not been made, so the new refusal does not say that anything may have been applied.
         let refusal = refusals::of_status(&status);
         let cause = if refusal.cause == Cause::NoModule { Cause::NotServed } else { refusal.cause };
         let message = "the machine's module cannot be described";

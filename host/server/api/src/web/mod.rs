@@ -1,5 +1,6 @@
-//! Connect and gRPC-Web on the client port (docs/clients/http.md). This is the outermost layer: it translates such a request to
-//! a gRPC call with the same headers and extensions, and the call's response back. All other code sees only gRPC.
+//! Connect and gRPC-Web on the client port (docs/clients/http.md). This is the outermost layer: it translates such a
+//! request to a gRPC call with the same headers and extensions, and the call's response back. All other code sees only
+//! gRPC.
 //!
 //! | file | owns |
 //! |---|---|
@@ -12,7 +13,7 @@
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
-//! | `inside` | the gRPC call that stands for a request, and its time limits |
+//! | `bridge` | the gRPC call that stands for a request, and its time limits |
 //! | `socket` | the WebSocket that carries many such requests |
 //! | `failure` | errors in Connect's form |
 
@@ -55,7 +56,7 @@ use self::{
     files::Transfer,
     inside::{Inside, until},
     methods::Methods,
-    routes::{Found, Routes},
+    routes::{Found, Limited, Routes},
     sites::{Asked, Site},
 };
 use crate::{
@@ -91,12 +92,14 @@ struct Shared {
     header_bytes_max: u64,
     /// Whether errors in headers are cut for proxies.
     short_errors: bool,
-    /// `None` unless the host belongs to a cluster. A WebSocket would outlast these services then.
+    /// `None` while the host belongs to no cluster. It then accepts no WebSocket, which would outlast these temporary
+    /// services.
     routes: Option<Routes>,
 }
 
 impl Web {
-    /// Serves the calls of `front` in all protocols. `services` is `None` on a host that does not belong to a cluster yet.
+    /// Serves the calls of `front` in all protocols. `services` is `None` on a host that does not belong to a cluster
+    /// yet.
     pub fn new(front: Front, settings: &Settings, services: Option<&Services>) -> Self {
         let machines = services.map(|services| services.machines.clone());
         let shared = Shared {
@@ -112,8 +115,8 @@ impl Web {
 
     /// Answers a request that is not gRPC.
     fn answer(&self, request: Request<Body>) -> Answer {
-        if let Some((site, asked)) = self.asked_of_site(&request) {
-            return self.serve_site(site, asked, request);
+        if let Some((site, target)) = self.asked_of_site(&request) {
+            return self.serve_site(site, target, request);
         }
         if console::is_for(&request) {
             return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
@@ -121,8 +124,9 @@ impl Web {
         self.answer_method(request)
     }
 
-    /// Like [`Self::answer_call`], with a confirmed directory if the request needs one. A socket's requests begin here, so they
-    /// reach no route past a proxy's rules for its path.
+    /// Like [`Self::answer_call`], but first confirms the directory if the request needs that. The requests of a
+    /// WebSocket begin here, so they cannot reach a project's routes, and thereby bypass a proxy's rules for those
+    /// paths.
     fn answer_method(&self, request: Request<Body>) -> Answer {
         if self.shared.browsers.rests_on_project(&request) {
             let web = self.clone();
@@ -136,20 +140,21 @@ impl Web {
         self.answer_call(request, None)
     }
 
-    fn serve_site(&self, site: Arc<Site>, asked: Asked, request: Request<Body>) -> Answer {
-        let answer = self.clone().answer_for_site(site, asked, request);
+    fn serve_site(&self, site: Arc<Site>, target: Asked, request: Request<Body>) -> Answer {
+        let answer = self.clone().answer_for_site(site, target, request);
         answer.map(|answer| Ok(answer.unwrap_or_else(Failure::into_response))).boxed()
     }
 
     fn asked_of_site(&self, request: &Request<Body>) -> Option<(Arc<Site>, Asked)> {
         let site = self.shared.browsers.site_of(request)?;
-        site.asked(request).map(|asked| (site, asked))
+        site.asked(request).map(|target| (site, target))
     }
 
     fn routes(&self) -> Result<&Routes, Status> {
         self.shared.routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))
     }
 
+    /// The directory, once a majority has recently confirmed that it is current.
     async fn confirmed(&self) -> Result<Confirmed, Failure> {
         let message = "no majority confirms that this host's routes and domains are current: try again";
         let confirmed = self.routes()?.machines.shared().host.confirmations.recent().await;
@@ -178,44 +183,19 @@ impl Web {
     async fn answer_for_site(
         self,
         site: Arc<Site>,
-        asked: Asked,
+        target: Asked,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
         let Shared { browsers, methods, header_bytes_max, .. } = &*self.shared;
         let routes = self.routes()?;
         check_headers(&request, *header_bytes_max)?;
-        if matches!(asked, Asked::File | Asked::OtherMethod(_))
+        if matches!(target, Asked::File | Asked::OtherMethod(_))
             && !matches!(*request.method(), Method::GET | Method::HEAD)
         {
             routes.note(Bound::RouteUnknown, &site.name, None, "no route has its method and its path");
         }
-        Ok(match asked {
-            Asked::Route(limited, _) => {
-                let (head, body) = request.into_parts();
-                let is_call = sites::may_hide_method(&limited, &head) && methods.has(&head, self.inside()).await?;
-                let request = Request::from_parts(head, body);
-                if is_call {
-                    let Ok(response) = self.answer_method(request).await;
-                    return Ok(response);
-                }
-                let directory = match self.confirmed().await {
-                    Ok(directory) => directory,
-                    Err(failure) => return Ok(routes.refuse(Bound::RouteFailed, &site.name, &limited.route, failure)),
-                };
-                // The confirmation covers only what is read after it.
-                let Some((site, Asked::Route(limited, params))) = self.asked_of_site(&request) else {
-                    let gone = Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route");
-                    return Ok(routes.refuse(Bound::RouteUnknown, &site.name, &limited.route, gone));
-                };
-                let check_page = |head: &Parts, directory: &Confirmed| {
-                    browsers.check(&Request::from_parts(head.clone(), ()), Some(directory))
-                };
-                let has_preflight = site.routes.iter().any(|one| {
-                    one.route.of.http_method == "OPTIONS" && one.route.matches(request.uri().path()).is_some()
-                });
-                let found = Found { directory, project: site.name.clone(), limited, params, has_preflight };
-                routes.answer(self.inside(), found, &check_page, request).await
-            }
+        Ok(match target {
+            Asked::Route(limited, _) => return self.answer_route(routes, &site, &limited, request).await,
             Asked::Config => site.config(
                 &browsers.members().iter().map(ToString::to_string).collect::<Vec<_>>(),
                 routes.guard.has_test_users(),
@@ -232,6 +212,42 @@ impl Web {
         })
     }
 
+    /// Answers a request that has matched the route `limited` of a site.
+    async fn answer_route(
+        &self,
+        routes: &Routes,
+        site: &Site,
+        limited: &Limited,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Failure> {
+        let Shared { browsers, methods, .. } = &*self.shared;
+        let (head, body) = request.into_parts();
+        let is_call = sites::may_hide_method(limited, &head) && methods.has(&head, self.inside()).await?;
+        let request = Request::from_parts(head, body);
+        if is_call {
+            let Ok(response) = self.answer_method(request).await;
+            return Ok(response);
+        }
+        let directory = match self.confirmed().await {
+            Ok(directory) => directory,
+            Err(failure) => return Ok(routes.refuse(Bound::RouteFailed, &site.name, &limited.route, failure)),
+        };
+        // The confirmation covers only what is read after it, so the route is matched again.
+        let Some((site, Asked::Route(limited, params))) = self.asked_of_site(&request) else {
+            let gone = Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route");
+            return Ok(routes.refuse(Bound::RouteUnknown, &site.name, &limited.route, gone));
+        };
+        let check_page = |head: &Parts, directory: &Confirmed| {
+            browsers.check(&Request::from_parts(head.clone(), ()), Some(directory))
+        };
+        let has_preflight = site
+            .routes
+            .iter()
+            .any(|one| one.route.of.http_method == "OPTIONS" && one.route.matches(request.uri().path()).is_some());
+        let matched = Found { directory, project: site.name.clone(), limited, params, has_preflight };
+        Ok(routes.answer(self.inside(), matched, &check_page, request).await)
+    }
+
     fn inside(&self) -> Inside {
         Inside {
             front: self.front.clone(),
@@ -241,6 +257,7 @@ impl Web {
         }
     }
 
+    /// Answers a request of Connect or gRPC-Web, by translating it to a gRPC call.
     fn translate(&self, mut request: Request<Body>) -> Answer {
         let inside = self.inside();
         let content_type = request.headers().get(header::CONTENT_TYPE);
@@ -252,10 +269,10 @@ impl Web {
             request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
         }
         let inside = Inside { timeout: timeout(request.headers()), ..inside };
-        let is_cut = self.shared.short_errors;
+        let shortens = self.shared.short_errors;
         let grpc = service_fn(|request: Request<Body>| -> Answer {
             let (head, body) = request.into_parts();
-            inside.clone().call(head, inside.timed(body)).map(move |reply| for_proxies(reply, is_cut)).map(Ok).boxed()
+            inside.clone().call(head, inside.timed(body)).map(move |reply| for_proxies(reply, shortens)).map(Ok).boxed()
         });
         GrpcWebLayer::new().layer(grpc).call(request).map_ok(unbuffered).boxed()
     }
@@ -264,15 +281,15 @@ impl Web {
     fn pass_on(&self, request: Request<Body>) -> Answer {
         let deadline = timeout(request.headers()).and_then(|time| Instant::now().checked_add(time));
         let answer = until(deadline, self.front.call(request));
-        let is_cut = self.shared.short_errors;
-        let fit = move |reply| for_proxies(reply, is_cut);
+        let shortens = self.shared.short_errors;
+        let fit = move |reply| for_proxies(reply, shortens);
         answer.map(move |answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(fit)).boxed()
     }
 }
 
-/// Makes the status of a response short enough for proxies, in its headers or its trailers, if it `is_cut`.
-fn for_proxies(mut response: Response<Body>, is_cut: bool) -> Response<Body> {
-    if !is_cut {
+/// If `shortens` is set, makes the status in a response's headers or trailers short enough for proxies.
+fn for_proxies(mut response: Response<Body>, shortens: bool) -> Response<Body> {
+    if !shortens {
         return response;
     }
     if response.headers().contains_key(Status::GRPC_STATUS) {

@@ -1,5 +1,5 @@
-//! This host's copy of a project's page, and of what open tabs still load from its earlier pages. Those are the pages that the
-//! directory keeps for rollbacks, so they need no state of their own, and end with their revisions.
+//! This host's copy of a project's page, and of what open tabs still load from its earlier pages. Those are the pages
+//! that the directory keeps for rollbacks, so they need no state of their own, and end with their revisions.
 
 use std::sync::{Arc, OnceLock};
 
@@ -51,7 +51,8 @@ impl Pages {
         Self { project, headers, current, earlier: OnceLock::new() }
     }
 
-    /// Whether a project still serves their deployment. After a rollback to it, other pages are the earlier ones.
+    /// Whether these are still the pages of a project. The revision is compared too: after a rollback, the same
+    /// deployment has other earlier pages.
     pub fn are_of(&self, Project { name, revision, current, previous, .. }: &Project) -> bool {
         let own = &self.project;
         (name, revision, current, previous) == (&own.name, &own.revision, &own.current, &own.previous)
@@ -66,9 +67,9 @@ impl Pages {
     ) -> Result<Option<Response<Bytes>>, Refusal> {
         let Some(current) = &self.current else { return Ok(None) };
         let current = current.read(machines, &self.project.name, Page::new).await?;
-        let found = current.get(request, fallback, &self.headers);
-        if found.is_some() || !page::asks_for_asset(request) {
-            return Ok(found);
+        let response = current.get(request, fallback, &self.headers);
+        if response.is_some() || !page::asks_for_asset(request) {
+            return Ok(response);
         }
         let directory = machines.shared().host.directory.current();
         let mut newer = Vec::new();
@@ -80,8 +81,8 @@ impl Pages {
             let current = current.clone();
             let known = newer.clone();
             let page = stored.read(machines, &self.project.name, move |files| current.earlier(files, &known)).await?;
-            if let Some(found) = page.get(request, "", &self.headers) {
-                return Ok(Some(found));
+            if let Some(response) = page.get(request, "", &self.headers) {
+                return Ok(Some(response));
             }
             newer.push(page);
         }
@@ -97,7 +98,8 @@ fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
     revisions.retain(|one| one.progress.as_ref().is_some_and(|progress| progress.state() == Progress::Done));
     let served = revisions.into_iter().filter_map(|one| one.manifest?.deployment);
     let mut pages = Vec::new();
-    // Without revisions there is only the previous page. After a restore it may be older than one that withdraws a file.
+    // Without revisions, only the previous page is known. It comes last, because after a restore it may be older than a
+    // revision that has withdrawn one of its files.
     for one in served.chain(project.previous.clone()) {
         let shares_domain = one.domains.iter().any(|domain| current.domains.contains(domain));
         if shares_domain && one.page != current.page && !pages.contains(&one.page) {
@@ -112,6 +114,7 @@ impl Stored {
         Some(Self { digest: digest.parse().ok()?, page: OnceCell::new() })
     }
 
+    /// The page. The first call reads it from this host's files, and has `prepare` build it on another thread.
     async fn read(
         &self,
         machines: &Machines,

@@ -1,7 +1,9 @@
 //! Shares a route's rate among its callers, and finds their addresses behind proxies.
 //!
-//! Anyone may use the rate, up to a second ahead. A caller that has had less than its share may go a further second ahead, which
-//! makes the others wait. So a lone caller gets the whole rate, and over time all callers together get no more than that.
+//! The limiter is a virtual schedule (GCRA): each admitted request moves a time forward by `1 / rate` seconds. Any
+//! caller may move that time up to one second ahead of the present. A caller that has had less than its share may move
+//! it a further second ahead, which makes the others wait. So a lone caller gets the whole rate, and over time all
+//! callers together get no more.
 
 use std::{
     collections::HashMap,
@@ -21,7 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 pub struct Sender(String, Option<IpAddr>);
 
 impl Sender {
-    /// One customer of IPv6 has a whole network of 64 bits.
+    /// An IPv6 address counts by its first 64 bits, because one customer has a whole network of that size.
     pub fn new(name: &str, address: Option<IpAddr>) -> Self {
         let network = |address| match address {
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
@@ -31,46 +33,48 @@ impl Sender {
     }
 }
 
-/// What a route has used of its rate.
+/// Limits the requests of one route, or the sign-ins of one project, and shares the rate among their senders.
 pub struct Used {
-    /// When the requests so far are paid for.
+    /// The time by which the requests admitted so far would have arrived at exactly the rate.
     paid_at: Instant,
-    /// When the present second began.
+    /// When the present window of one second began.
     began: Instant,
-    /// The requests that were admitted in that second, and in the one before. So the rate bounds their size.
+    /// The number of admitted requests of each sender in the present window, and in the one before. Only admitted
+    /// requests are recorded, so the rate bounds the size of these maps.
     present: HashMap<Sender, usize>,
     previous: HashMap<Sender, usize>,
 }
 
 impl Used {
-    /// Nothing is used at `now`.
+    /// A limiter that has had no requests before `now`.
     pub fn new(now: Instant) -> Self {
         Self { paid_at: now, began: now, present: HashMap::new(), previous: HashMap::new() }
     }
 
-    /// Counts a request, unless it must be refused. `rate` is not 0.
+    /// Returns whether a request is admitted, and counts it if so. `rate`, in requests per second, must not be 0.
     pub fn admit(&mut self, rate: u32, sender: Sender, now: Instant) -> bool {
         if now >= self.began + SECOND {
-            (self.previous, self.began) = (take(&mut self.present), now);
+            self.previous = take(&mut self.present);
+            self.began = now;
         }
-        let had = self.present.get(&sender).copied().unwrap_or(0);
+        let admitted = self.present.get(&sender).copied().unwrap_or(0);
         let senders = self.present.len().max(self.previous.len());
-        let is_new = had == 0 && !self.previous.contains_key(&sender);
+        let is_new = admitted == 0 && !self.previous.contains_key(&sender);
         // One share stays free for new callers.
-        let is_owed = is_new || (senders > 1 && had < rate as usize / (senders + 1));
+        let is_below_share = is_new || (senders > 1 && admitted < rate as usize / (senders + 1));
         let next = now.max(self.paid_at) + SECOND / rate;
-        let ahead_max = if is_owed { 2 * SECOND } else { SECOND };
+        let ahead_max = if is_below_share { 2 * SECOND } else { SECOND };
         if next > now + ahead_max {
             return false;
         }
         self.paid_at = next;
-        self.present.insert(sender, had + 1);
+        self.present.insert(sender, admitted + 1);
         true
     }
 }
 
-/// The client of a request that has come from `peer`. Each proxy appends its own peer to `x-forwarded-for`, so the list counts from
-/// its end, and only as far as trusted `proxies` have written it.
+/// The client of a request that has come from `peer`. Each proxy appends its own peer to `x-forwarded-for`, so the list
+/// counts from its end, and only as far as trusted `proxies` have written it.
 pub fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
     let lines = headers.get_all("x-forwarded-for").into_iter().rev();
     let parse = |entry: &[u8]| -> Option<IpAddr> {

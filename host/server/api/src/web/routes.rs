@@ -1,5 +1,5 @@
-//! Answers a request for a route: checks its caller or its signature, its size and its rate, and only then makes the gRPC call that
-//! stands for it. That call has none of the request's headers. Counts and logs what it refuses.
+//! Answers a request for a route: checks its caller or its signature, its size and its rate, and only then makes the
+//! gRPC call that stands for it. That call has none of the request's headers. Counts and logs what it refuses.
 
 use std::sync::{
     Arc, OnceLock,
@@ -89,7 +89,8 @@ impl Limited {
         Err(Refused(Bound::RouteRate, Status::resource_exhausted(message).into()))
     }
 
-    /// The other methods that the route has in its project's revisions. Receipts of feature level 11 depend on their names.
+    /// The other methods that the route has in its project's revisions. Receipts of feature level 11 depend on their
+    /// names.
     fn former_methods(&self, directory: &Confirmed, project: &str) -> &[String] {
         self.former_methods.get_or_init(|| {
             let revisions = directory.revisions(project);
@@ -99,7 +100,7 @@ impl Limited {
     }
 }
 
-/// A request that no module has seen, and the reason under which it is counted.
+/// The refusal of a request that no module has seen, and the bound under which it is counted.
 struct Refused(Bound, Failure);
 
 impl Refused {
@@ -143,8 +144,11 @@ pub struct Routes {
     pub features: Features,
     /// `web.trusted_proxies`.
     pub proxies: Vec<Network>,
-    /// The client id and the last request id of the writes. With a session, the host can repeat one after a change of the leader.
-    session: (u64, AtomicU64),
+    /// The random client id of the routes' writes. With a session, the host can retry a write after a change of the
+    /// leader.
+    client_id: u64,
+    /// The request id of the last write in that session.
+    last_request_id: AtomicU64,
 }
 
 impl Routes {
@@ -155,7 +159,7 @@ impl Routes {
         let features = services.features.clone();
         let proxies =
             machines.shared().host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
-        Self { machines, guard, features, proxies, session: (rand::random(), AtomicU64::new(0)) }
+        Self { machines, guard, features, proxies, client_id: rand::random(), last_request_id: AtomicU64::new(0) }
     }
 
     /// Counts a refused request, and logs some. The log has the route's pattern, since a path may hold a secret.
@@ -175,30 +179,30 @@ impl Routes {
     /// Answers a request for a route.
     pub async fn answer(
         &self,
-        inside: Inside,
-        found: Found,
+        bridge: Inside,
+        matched: Found,
         check_page: PageCheck<'_>,
         request: Request<Body>,
     ) -> Response<Body> {
-        let project = &found.project;
-        let route = &found.limited.route;
+        let project = &matched.project;
+        let route = &matched.limited.route;
         let method = request.method().clone();
         let (head, body) = request.into_parts();
         let has_cookie = !route.of.public && browser::login_for_route(&head).is_some();
         let request = Request::from_parts(head, body);
-        let admitted = match self.admit(&inside, &found, check_page, request).await {
+        let admitted = match self.admit(&bridge, &matched, check_page, request).await {
             Ok(admitted) => admitted,
             Err(Refused(bound, failure)) => return self.refuse(bound, project, route, failure),
         };
         let is_head = method == Method::HEAD;
-        let is_shared = is_for_any_page(&found, &admitted.who);
-        let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
-        let answer = match self.call(inside, route, admitted, is_head).await.map(RouteResponse::decode) {
+        let allows_any_origin = is_for_any_page(&matched, &admitted.who);
+        let bad_reply = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
+        let answer = match self.call(bridge, route, admitted, is_head).await.map(RouteResponse::decode) {
             Ok(Ok(reply)) if reply == reused_id() => {
                 let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID_ADVICE);
                 return self.refuse(Bound::RouteId, project, route, failure);
             }
-            Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(wrong),
+            Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(bad_reply),
             Err(status) if is_head && status.code() == Code::Unimplemented => {
                 let failure = Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, "HEAD runs no write: use GET");
                 let mut response = self.refuse(Bound::RouteUnknown, project, route, failure);
@@ -210,8 +214,9 @@ impl Routes {
         with_pause(match answer {
             Ok(response) if has_cookie => with_body(browser::private(response), &method),
             Ok(response) => with_body(response, &method),
-            // A module's message may have data, which only the holder of a token may read from any page.
-            Err(status) if is_shared => for_any_page(self.failed(project, route, status)),
+            // A module's error message may contain data. Pages of other origins may read it only if the request had a
+            // token.
+            Err(status) if allows_any_origin => for_any_page(self.failed(project, route, status)),
             Err(status) => self.failed(project, route, status),
         })
     }
@@ -226,7 +231,8 @@ impl Routes {
         if cause != "MODULE" {
             let bound = if code == Code::PermissionDenied { Bound::RouteAccess } else { Bound::RouteFailed };
             self.note(bound, project, Some(route), format!("{code:?} {reason} {cause}").trim_end());
-            // The module has trapped or reached a limit. No pause helps, and the sender is not at fault.
+            // The module has trapped or reached a limit. That is a server error: waiting does not help, and the sender
+            // is not at fault.
             if reason == "REJECTED" && matches!(code, Code::ResourceExhausted | Code::Aborted) {
                 *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
             }
@@ -234,43 +240,50 @@ impl Routes {
         response
     }
 
+    /// Checks a request: its caller, its origin, its rate, its size, its signature, and that its machine exists.
     async fn admit(
         &self,
-        inside: &Inside,
-        found: &Found,
+        bridge: &Inside,
+        matched: &Found,
         check_page: PageCheck<'_>,
         request: Request<Body>,
     ) -> Result<Admitted, Refused> {
         let (mut head, body) = request.into_parts();
-        let limited = &found.limited;
+        let limited = &matched.limited;
         let route = &limited.route;
         let remote = head.extensions.get::<Remote>().cloned();
         let unknown = || Refused::new(Bound::RouteUnknown, Status::not_found("the path names no machine"));
-        let machine = route.machine(&found.params).ok_or_else(unknown)?;
-        let who = self.caller(&head, found, &machine).await.map_err(|why| Refused::new(Bound::RouteAccess, why))?;
-        // Any page could use an open host, an anonymous role or the browser's certificate.
-        if !route.of.public && !is_for_any_page(found, &who) {
-            check_page(&head, &found.directory).map_err(|failure| Refused(Bound::RouteOrigin, failure))?;
+        let machine = route.machine(&matched.params).ok_or_else(unknown)?;
+        let who = self.caller(&head, matched, &machine).await.map_err(|why| Refused::new(Bound::RouteAccess, why))?;
+        // A hostile page could use access that needs no token: an open host, an anonymous role or the browser's
+        // certificate.
+        if !route.of.public && !is_for_any_page(matched, &who) {
+            check_page(&head, &matched.directory).map_err(|failure| Refused(Bound::RouteOrigin, failure))?;
         }
         let address = remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies));
-        let shown = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
-        head.headers.insert(CLIENT_ADDRESS, shown.unwrap_or(HeaderValue::from_static("")));
-        // Those who cannot sign must not use up the rate of a route with signatures.
+        let address_header = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
+        head.headers.insert(CLIENT_ADDRESS, address_header.unwrap_or(HeaderValue::from_static("")));
+        // A route with signatures counts a request only after verifying it, so that those who cannot sign do not use up
+        // its rate.
         if route.signature.is_none() {
-            let actor = who.identity().and_then(|identity| identity.actor.as_ref()).filter(|_| !route.of.public);
-            limited.count(actor.map_or(Sender::new("", address), |actor| Sender::new(&actor.principal, None)))?;
+            let sender = match who.identity().and_then(|identity| identity.actor.as_ref()) {
+                Some(actor) if !route.of.public => Sender::new(&actor.principal, None),
+                _ => Sender::new("", address),
+            };
+            limited.count(sender)?;
         }
-        let of_host =
+        let host_bytes_max =
             usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
-        let body = read(inside, body, route.body_bytes().min(of_host))
+        let body = read(bridge, body, route.body_bytes().min(host_bytes_max))
             .await
             .map_err(|failure| Refused(Bound::RouteBody, failure))?;
-        let (who, payload) = self.verify(found, &machine, who, head, body).await.map_err(|refusal| {
+        let (who, payload) = self.verify(matched, &machine, who, head, body).await.map_err(|refusal| {
             let bound = if refusal.cause == Cause::Unauthenticated { Bound::RouteSignature } else { Bound::RouteId };
             Refused::new(bound, refusal)
         })?;
         if route.signature.is_some() {
-            // A provider sends for all of its customers from the same addresses.
+            // A provider sends for all of its customers from the same addresses, so each machine gets a share of its
+            // own.
             limited.count(Sender::new(&machine, address))?;
         }
         if !route.of.creates && self.machines.directory_with(&machine).await.machine(&machine).is_none() {
@@ -282,16 +295,16 @@ impl Routes {
     /// Checks a request's signature and its id. Returns its caller with that id, and what the module gets.
     async fn verify(
         &self,
-        found: &Found,
+        matched: &Found,
         machine: &str,
         who: Who,
         head: Parts,
         body: Bytes,
     ) -> Result<(Who, Bytes), Refusal> {
-        let limited = found.limited.clone();
-        let project = found.project.clone();
-        let params = found.params.clone();
-        // The body may have taken long.
+        let limited = matched.limited.clone();
+        let project = matched.project.clone();
+        let params = matched.params.clone();
+        // The directory is confirmed again, because the body may have taken long to arrive.
         let directory = self.machines.shared().host.confirmations.recent().await?;
         let now_us = self.machines.shared().host.clock.now_us();
         let secrets = self.secrets(&directory, &limited.route, machine, now_us)?;
@@ -323,7 +336,7 @@ impl Routes {
     }
 
     /// Calls the route's method. A call that `only_reads` fails with UNIMPLEMENTED if that is a write.
-    async fn call(&self, inside: Inside, route: &Route, admitted: Admitted, only_reads: bool) -> Result<Bytes, Status> {
+    async fn call(&self, bridge: Inside, route: &Route, admitted: Admitted, only_reads: bool) -> Result<Bytes, Status> {
         let Admitted { who, machine, remote, payload } = admitted;
         let method = route.of.method.clone();
         let call = Request::builder().header(MACHINE_METADATA, machine.as_str()).extension(who);
@@ -339,41 +352,46 @@ impl Routes {
         } else {
             let call = call
                 .header(CONSISTENCY, "linearizable")
-                .header(CLIENT_ID, format!("route-{:016x}", self.session.0))
-                .header(REQUEST_ID, self.session.1.fetch_add(1, Relaxed) + 1);
+                .header(CLIENT_ID, format!("route-{:016x}", self.client_id))
+                .header(REQUEST_ID, self.last_request_id.fetch_add(1, Relaxed) + 1);
             (call.uri(format!("/{method}")), payload)
         };
         let (mut call, ()) = call
             .body(())
             .map_err(|error| Refusal::defect("a route's call cannot be made").caused_by(error))?
             .into_parts();
-        remote.map(|remote| call.extensions.insert(remote));
+        if let Some(remote) = remote {
+            call.extensions.insert(remote);
+        }
         let body = Body::new(Full::new(framed(PLAIN, &message)));
         drop(message);
-        let reply = reply_of(inside.call(call, body).await).await?;
+        let reply = reply_of(bridge.call(call, body).await).await?;
         if only_reads {
             return Ok(CallReply::decode(reply).map_err(|error| Refusal::undecodable("the machine's", error))?.payload);
         }
         Ok(reply)
     }
 
-    async fn caller(&self, head: &Parts, found: &Found, machine: &str) -> Result<Who, Refusal> {
+    /// Authenticates a request by its login cookie or its credentials. For a public route, the caller is the route's
+    /// project.
+    async fn caller(&self, head: &Parts, matched: &Found, machine: &str) -> Result<Who, Refusal> {
         let address = head.extensions.get::<Remote>().map(Remote::address);
-        if found.limited.route.of.public {
-            return Ok(Who::of_route(&found.directory, &found.project, address));
+        if matched.limited.route.of.public {
+            return Ok(Who::of_route(&matched.directory, &matched.project, address));
         }
         let credentials =
             Credentials::of(&head.headers, head.extensions.get::<Remote>().and_then(Remote::certificate_name));
         // A browser keeps the cookie of a login that has ended, so such a cookie counts as none.
         let cookie = browser::login_for_route(head).zip(self.guard.logins());
-        let who = match cookie.and_then(|(token, logins)| logins.identify(token, &found.directory).ok()) {
+        let who = match cookie.and_then(|(token, logins)| logins.identify(token, &matched.directory).ok()) {
             None => self.guard.authenticate(&credentials, address).await?,
-            identity => Who::Client { identity, address, confirmation: Some(found.directory.by) },
+            identity => Who::Client { identity, address, confirmation: Some(matched.directory.by) },
         };
         self.guard.check(&who, Permission::Describe, Scope::Machine(machine)).map(|()| who)
     }
 
-    /// The values with which a route's requests for this machine may be signed.
+    /// The values with which a route's requests for this machine may be signed: that of its secret, and the previous
+    /// one until that expires.
     fn secrets(
         &self,
         directory: &Confirmed,
@@ -390,15 +408,26 @@ impl Routes {
             tracing::debug!(why = lacks_key(secret), "a signature cannot be checked");
             Refusal::new(Cause::NotCaughtUp, "this host cannot check the signature now: `telegraft status` says why")
         })?;
-        Ok([value].into_iter().chain(keys.decrypt_old(secret).filter(|_| now_us < secret.old_expires_us)).collect())
+        let mut values = vec![value];
+        if let Some(old_value) = keys.decrypt_old(secret)
+            && now_us < secret.old_expires_us
+        {
+            values.push(old_value);
+        }
+        Ok(values)
     }
 }
 
-/// Whether a request has a valid token, which a hostile page cannot know. It could guess that of a test user. A proxy may add a token
-/// to each request, so the project must also have asked for other origins.
-fn is_for_any_page(found: &Found, who: &Who) -> bool {
-    let is_asked = found.has_preflight && !found.limited.route.of.public;
-    let actor = who.identity().and_then(|identity| identity.actor.as_ref()).filter(|_| is_asked);
+/// Whether a request to a route that is not public is allowed from a page of any origin.
+///
+/// It must have a valid token, which a hostile page cannot know. A certificate does not count, because the browser adds
+/// it by itself, and neither does a test user's token, which can be guessed. A proxy may add a token to each request,
+/// so the project must also have asked for other origins, by a route for OPTIONS.
+fn is_for_any_page(matched: &Found, who: &Who) -> bool {
+    if !matched.has_preflight || matched.limited.route.of.public {
+        return false;
+    }
+    let actor = who.identity().and_then(|identity| identity.actor.as_ref());
     actor.is_some_and(|actor| ![CERTIFICATE_PROOF, test_users::PROOF].contains(&actor.proof.as_str()))
 }
 
@@ -410,7 +439,7 @@ fn for_any_page(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Says when to try again, if a response asks for that.
+/// Adds `Retry-After` to a response whose status asks to try again later.
 fn with_pause(mut response: Response<Body>) -> Response<Body> {
     if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from(1));
@@ -419,14 +448,14 @@ fn with_pause(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Reads a body of at most `bytes_max`.
-async fn read(inside: &Inside, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
+async fn read(bridge: &Inside, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
     let too_large = || {
         Failure::of_http(StatusCode::PAYLOAD_TOO_LARGE, format!("this route takes bodies of at most {bytes_max} bytes"))
     };
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
-    match http_body_util::Limited::new(inside.timed(body), bytes_max).collect().await {
+    match http_body_util::Limited::new(bridge.timed(body), bytes_max).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(too_large()),
         Err(error) => Err(Status::from_error(error).into()),

@@ -1,4 +1,5 @@
-//! Passes the requests of a project's sign-in to that feature. Owns their rate: anyone can have a host call the provider.
+//! Passes the requests of a project's sign-in to that feature, and limits their rate, because anyone can make a host
+//! call the provider this way.
 
 use http::{Response, StatusCode, request::Parts};
 use telegraft_server_base::admission::bounds::Bound;

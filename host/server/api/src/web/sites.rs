@@ -1,5 +1,6 @@
-//! What the client port serves under the domains of projects: routes, static files, and the addresses that a page needs. Calls of
-//! methods pass through, so a page reaches the cluster at its own origin. Owns this host's copy of each site.
+//! What the client port serves under the domains of projects: routes, static files, and the addresses that a page
+//! needs. Calls of methods pass through, so a page reaches the cluster at its own origin. Owns this host's copy of each
+//! site.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -31,7 +32,7 @@ pub struct Site {
     pub name: String,
     /// In the order of their precedence.
     pub routes: Vec<Arc<Limited>>,
-    /// What sign-ins have used of their rate.
+    /// Limits the rate of sign-ins.
     pub sign_ins: Mutex<Used>,
     deployment: Deployment,
     pages: Pages,
@@ -56,7 +57,7 @@ pub enum Asked {
 /// The sites of all projects.
 pub struct Sites {
     host: Arc<HostState>,
-    /// The sites by their domains, and the rules that they come from.
+    /// The edition of the directory from which the sites were built, and the sites by their domains.
     known: Mutex<(Edition, HashMap<String, Arc<Site>>)>,
 }
 
@@ -66,11 +67,11 @@ impl Sites {
         Self { host, known: Mutex::default() }
     }
 
-    /// The site at an address, which may have a port.
+    /// The site at an address, which may have a port. Rebuilds all sites first if the directory's rules have changed.
     pub fn at(&self, address: &str) -> Option<Arc<Site>> {
         let directory = self.host.directory.current();
-        let (rules, sites) = &mut *self.known.lock();
-        if !rules.has_rules_of(&directory) {
+        let (edition, sites) = &mut *self.known.lock();
+        if !edition.has_rules_of(&directory) {
             let before = std::mem::take(sites);
             let own: Vec<String> = own_names(&self.host).collect();
             for site in directory.projects().filter_map(|project| Site::of(project, &before)) {
@@ -86,7 +87,7 @@ impl Sites {
                     }
                 }
             }
-            *rules = directory.edition();
+            *edition = directory.edition();
         }
         if sites.is_empty() {
             return None;
@@ -95,7 +96,8 @@ impl Sites {
     }
 }
 
-/// The names under which a host has its console. No project is served there. An allowed name is none of them if a project had it first.
+/// The names under which a host serves its console, and no project. A name in `web.allowed_names` is not among them if
+/// a project already has it as a domain.
 pub fn own_names(host: &HostState) -> impl Iterator<Item = String> + use<> {
     let directory = host.directory.current();
     let mut names = host.settings.web.allowed_names.clone();
@@ -127,7 +129,7 @@ impl Site {
         }))
     }
 
-    /// What a request asks for; `None` for a call of a method.
+    /// What a request asks for. `None` if it is a call of a method, or opens the WebSocket.
     pub fn asked<B>(&self, request: &Request<B>) -> Option<Asked> {
         let path = request.uri().path();
         let query = request.uri().query().unwrap_or_default();
@@ -152,22 +154,23 @@ impl Site {
             return Some(Asked::Transfer);
         }
         let method = if is_get { "GET" } else { request.method().as_str() };
-        let mut others = Vec::new();
-        // A route that begins with a name would hide all methods.
+        let mut other_methods = Vec::new();
+        // A route whose path begins with a parameter, such as `/{user}/follow`, would hide all methods, so calls skip
+        // it.
         for one in self.routes.iter().filter(|one| !is_call || !one.route.of.path.starts_with("/{")) {
             match one.route.matches(path) {
                 Some(params) if one.route.of.http_method == method => return Some(Asked::Route(one.clone(), params)),
-                Some(_) => others.push(&*one.route.of.http_method),
+                Some(_) => other_methods.push(&*one.route.of.http_method),
                 None => {}
             }
         }
-        (!may_be_call).then(|| {
-            if others.is_empty() || (is_get && !self.deployment.page.is_empty()) {
-                Asked::File
-            } else {
-                Asked::OtherMethod(others.join(", "))
-            }
-        })
+        if may_be_call {
+            None
+        } else if other_methods.is_empty() || (is_get && !self.deployment.page.is_empty()) {
+            Some(Asked::File)
+        } else {
+            Some(Asked::OtherMethod(other_methods.join(", ")))
+        }
     }
 
     /// The answer at [`CONFIG_PATH`]. `hosts` are the client addresses of the members.
@@ -183,7 +186,8 @@ impl Site {
         if !matches!(head.method, Method::GET | Method::HEAD) {
             return Err(not_found());
         }
-        // A monitor that misses a route by its HTTP method or by a slash must not get a document.
+        // A request that misses a route only by its HTTP method or by a trailing slash does not get the fallback,
+        // unless it asks for a document. A monitor would take that answer for a success.
         let paths = [head.uri.path(), head.uri.path().trim_end_matches('/')];
         let misses_route = !page::asks_for_document(&head.headers)
             && self.routes.iter().any(|one| paths.iter().any(|path| one.route.matches(path).is_some()));
@@ -192,10 +196,12 @@ impl Site {
     }
 }
 
+/// Whether a path has the form of a method's: `/package.Service/Method`.
 fn has_service(path: &str) -> bool {
     matches!(path.split('/').collect::<Vec<_>>()[..], ["", service, method] if service.contains('.') && !method.contains('.'))
 }
 
+/// Whether a request's content type begins with `application/` and then `start`.
 fn has_type(headers: &HeaderMap, start: &str) -> bool {
     let given = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     given.to_ascii_lowercase().strip_prefix("application/").is_some_and(|rest| rest.starts_with(start))

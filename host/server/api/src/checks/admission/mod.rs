@@ -1,5 +1,6 @@
 //! The first thing that a client's call meets: the bounds of metadata, memory and transfer times
-//! (docs/operating/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
+//! (docs/operating/overload.md). A call counts for its connection from its headers until the transport has sent its
+//! reply.
 
 mod reply;
 pub mod request;
@@ -28,7 +29,7 @@ use self::{reply::Leaving, request::Arriving};
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
-/// Metadata of a relayed call whose client's connection is light.
+/// Metadata of a relayed call whose client's connection is [light](Weight::Light): it holds only a few small calls.
 const LIGHT: &str = "telegraft-light";
 
 /// What a call holds of its connection's memory. It is in the request's extensions.
@@ -54,8 +55,8 @@ impl Held {
         self.charge.account()
     }
 
-    /// Makes a payload hold no more memory than its length. It is a part of its message, which may be padded or inflated.
-    /// Returns whether it had to be copied.
+    /// Copies a payload if it may hold much more memory than its length. A decoded payload is a slice of its message's
+    /// buffer, and that message may be padded or inflated. Returns whether the payload was copied.
     pub fn detach(&self, payload: &mut Bytes) -> bool {
         let may_hold_more = self.charge.bytes() > self.base + 2 * payload.len() as u64 + CALL_BYTES;
         if may_hold_more {
@@ -65,8 +66,8 @@ impl Held {
     }
 }
 
-/// Counts only the payload of a call that has arrived, instead of what its message might have needed. Returns the weight of
-/// its connection.
+/// Called when a call's message has been decoded. If the message took far more memory than the call's payload, this
+/// releases the difference. Returns the weight of the call's connection.
 ///
 /// # Errors
 ///
@@ -83,7 +84,7 @@ pub fn arrived<T>(request: &mut tonic::Request<T>, payload: impl Fn(&mut T) -> &
 /// Tells the host to which a call is relayed whether its client's connection is light.
 pub fn pass_weight_on(request: &mut http::request::Parts) {
     request.headers.remove(LIGHT);
-    // A call out of a stream has only the weight.
+    // A single call that is forwarded out of a stream has only a `Weight` in its extensions.
     let of_held = || request.extensions.get::<Held>().map(|held| held.account().weight());
     if request.extensions.get::<Weight>().copied().or_else(of_held) == Some(Weight::Light) {
         request.headers.insert(LIGHT, http::HeaderValue::from_static("1"));
@@ -128,8 +129,8 @@ pub async fn admit<F: Future<Output = Response>>(
 /// The response to a request in another protocol than gRPC.
 type Translated<E> = BoxFuture<'static, Result<http::Response<tonic::body::Body>, E>>;
 
-/// Counts the bodies of a request in another protocol than gRPC, which its translation buffers. The call that stands for the
-/// request passes [`admit`], which checks everything else.
+/// Counts the memory for the bodies of a request in another protocol than gRPC, which its translation buffers. The gRPC
+/// call to which the request is translated passes [`admit`], which checks everything else.
 pub fn translated<E: 'static>(
     request: http::Request<tonic::body::Body>,
     answer: impl FnOnce(http::Request<tonic::body::Body>) -> Translated<E>,
@@ -161,7 +162,8 @@ fn count(request: &Request) -> Result<Held, Refusal> {
     }
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let base = CALL_BYTES + bytes + target as u64;
-    // All clients of another host share one connection. The light ones must not be refused for what the others hold.
+    // All clients of another host share one connection. The calls of its light clients get accounts of their own, so
+    // that they are not refused for what the heavy ones hold.
     let apart = (account.is_peer() && request.headers().contains_key(LIGHT)).then(|| account.apart());
     Ok(Held { charge: Arc::new(apart.as_ref().unwrap_or(account).call(base)?), base })
 }

@@ -1,5 +1,6 @@
-//! The body of a reply while it leaves: each part counts until the transport has sent it. The transport keeps a part for as
-//! long as the client opens no window, and drops it only with the stream or the connection.
+//! Counts the memory of a reply: each part counts for its connection until the transport has sent it. The transport
+//! keeps a part for as long as the client opens no flow control window, and drops it only with the stream or the
+//! connection.
 
 use std::{
     pin::Pin,
@@ -28,13 +29,13 @@ const WATCHED_BYTES_MIN: u64 = 8 << 10;
 pub struct Leaving {
     body: Body,
     call: Arc<Charge>,
-    /// Whether a refusal may replace a part. Not if the part has the replies to many calls, or the translation of a reply:
-    /// those have been admitted already.
+    /// Whether a part for which there is no room is replaced by a refusal. Not if the part has the replies to many
+    /// calls, or the translation of a reply, because those replies have been admitted already.
     may_refuse: bool,
     sent: u64,
 }
 
-/// A part that the transport has.
+/// A part of a reply that the transport holds. Dropping it releases its memory, and cancels its time limit.
 struct Part {
     data: Bytes,
     _charge: Charge,
@@ -59,6 +60,8 @@ impl Leaving {
         Self { body, call, may_refuse, sent: 0 }
     }
 
+    /// Counts a part until the transport drops it. If the client does not read a large part in time, its connection is
+    /// closed.
     fn count(&mut self, data: Bytes) -> Result<Bytes, Refusal> {
         let account = self.call.account();
         let bytes = data.len() as u64;
@@ -72,16 +75,16 @@ impl Leaving {
         } else {
             charge.force(bytes)
         }
-        let watch = (bytes >= WATCHED_BYTES_MIN && !account.is_peer()).then(|| {
+        let timeout_task = (bytes >= WATCHED_BYTES_MIN && !account.is_peer()).then(|| {
             let account = account.clone();
-            let watch = tokio::spawn(async move {
+            let timeout_task = tokio::spawn(async move {
                 tokio::time::sleep(account.bounds().transfer_time(bytes)).await;
                 let why = "a connection was closed: its client did not read a reply in time (overload.transfer_time)";
                 account.close(Bound::UnreadReply, why);
             });
-            watch.abort_handle()
+            timeout_task.abort_handle()
         });
-        Ok(Bytes::from_owner(Part { data, _charge: charge, watch }))
+        Ok(Bytes::from_owner(Part { data, _charge: charge, watch: timeout_task }))
     }
 
     /// Ends the body with a refusal in place of the rest.

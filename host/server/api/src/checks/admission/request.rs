@@ -1,4 +1,5 @@
-//! The body of a request while it arrives: counts the memory that the decoder needs for it, and ends it if it is too slow.
+//! The body of a request while it arrives: counts the memory that the decoder needs for it, and ends it if it is too
+//! slow.
 
 use std::{
     pin::Pin,
@@ -37,11 +38,12 @@ pub struct Arriving {
 }
 
 impl Arriving {
-    /// Wraps a body. If it consists of messages with heads, `inflated` is the size that a compressed one may reach. A body
-    /// that `may_last` has no time limit.
-    pub fn new(body: Body, charge: Arc<Charge>, inflated: Option<u64>, may_last: bool) -> Self {
-        let messages = inflated.map(|inflated| Messages { inflated, ..Messages::default() });
-        Self { body, charge, messages, received: 0, counted: COVERED_BYTES, may_last, waiting: None }
+    /// Wraps a body. If it consists of framed messages, `inflated_bytes_max` is the size that a compressed one may
+    /// reach. A body that `is_long_lived` has no time limit.
+    pub fn new(body: Body, charge: Arc<Charge>, inflated_bytes_max: Option<u64>, is_long_lived: bool) -> Self {
+        let messages = inflated_bytes_max
+            .map(|inflated_bytes_max| Messages { inflated: inflated_bytes_max, ..Messages::default() });
+        Self { body, charge, messages, received: 0, counted: COVERED_BYTES, may_last: is_long_lived, waiting: None }
     }
 
     fn count(&mut self, data: &[u8]) -> Result<(), Refusal> {
@@ -54,7 +56,7 @@ impl Arriving {
         Ok(())
     }
 
-    /// Returns the refusal when the client's time is over.
+    /// Completes with a refusal when the client's time is over. That time grows with the bytes that have arrived.
     fn poll_late(&mut self, context: &mut Context<'_>) -> Poll<Refusal> {
         let bounds = self.charge.account().bounds();
         let time = bounds.transfer_time(self.received);
@@ -104,9 +106,11 @@ impl http_body::Body for Arriving {
     }
 }
 
-/// Follows the messages of a body. The decoder keeps a buffer of the size of the largest one.
+/// Follows the frames in a body without buffering them, to learn the sizes of its messages. The decoder keeps a buffer
+/// of the size of the largest one.
 #[derive(Default)]
 pub struct Messages {
+    /// The size with which a compressed message counts.
     inflated: u64,
     head: [u8; HEAD_BYTES],
     head_bytes: usize,
@@ -119,27 +123,31 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// The largest size that the head of a message has announced so far, after the next part of the body.
+    /// Takes the next part of the body, and returns the largest size that the head of a message has announced so far.
     pub fn announced_with(&mut self, data: &[u8]) -> u64 {
         self.largest_with(data);
         self.announced
     }
 
-    /// The size of the largest message so far, after the next part of the body.
+    /// Takes the next part of the body, and returns the size of the largest message so far. Only the bytes that have
+    /// arrived count, not those that a head announces.
     fn largest_with(&mut self, mut data: &[u8]) -> u64 {
         while let Some((first, rest)) = data.split_first() {
             if self.missing > 0 {
                 let taken = self.missing.min(data.len() as u64);
-                (self.arrived, self.missing) = (self.arrived + taken, self.missing - taken);
+                self.arrived += taken;
+                self.missing -= taken;
                 self.largest = self.largest.max(self.arrived);
                 data = &data[taken as usize..];
                 continue;
             }
             self.head[self.head_bytes] = *first;
-            (self.head_bytes, data) = ((self.head_bytes + 1) % HEAD_BYTES, rest);
+            self.head_bytes = (self.head_bytes + 1) % HEAD_BYTES;
+            data = rest;
             if self.head_bytes == 0 {
                 let [flags, length @ ..] = self.head;
-                (self.arrived, self.missing) = (0, u32::from_be_bytes(length).into());
+                self.arrived = 0;
+                self.missing = u32::from_be_bytes(length).into();
                 self.announced = self.announced.max(self.missing);
                 if flags & 1 == 1 {
                     self.largest = self.largest.max(self.inflated);

@@ -27,15 +27,18 @@ use tokio_tungstenite::{
 
 use super::requests::Requests;
 
-/// Maximum size of a client's message, and of what waits to be written, in bytes. The socket keeps buffers of this size.
+/// Maximum size of a client's message, and of what waits to be written, in bytes. The socket keeps buffers of this
+/// size.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// Size of the socket's buffers at first, in bytes.
 const BUFFER_BYTES: usize = 4 << 10;
 /// Interval of pings. A socket is closed if no byte has come for two of them.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// A ping also follows so many bytes. On a slow link, the periodic one waits behind all that proxies and kernels have buffered.
+/// A ping is also sent after this many bytes. On a slow link, the periodic ping waits behind all that proxies and
+/// kernels have buffered, so its answer would come too late.
 const PING_BYTES: usize = 32 << 10;
-/// Time for open requests when the host stops, and for the closing handshake. A host waits one second for its connections.
+/// Time for open requests when the host stops, and for the closing handshake. A host waits one second for its
+/// connections.
 const DRAIN_TIME: Duration = Duration::from_millis(700);
 const CLOSE_TIME: Duration = Duration::from_millis(250);
 
@@ -45,8 +48,8 @@ type End = (CloseCode, &'static str);
 const CLOSED: End = (CloseCode::Normal, "");
 const STOPPING: End = (CloseCode::Away, "this host is stopping");
 
-/// Serves a socket until it is closed, broken or silent, its client sends something else than requests, or the host stops.
-/// The host waits until `closing` is dropped.
+/// Serves a socket until it is closed, broken or silent, its client sends something else than requests, or the host
+/// stops. The host waits until `closing` is dropped.
 pub async fn serve(connection: impl AsyncRead + AsyncWrite, requests: Requests, mut closing: Stopped) {
     let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES).write_buffer_size(BUFFER_BYTES);
     let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
@@ -62,10 +65,12 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite, requests: Requests, 
     };
     let close = async move {
         let mut socket = writing.await.reunite(messages).ok()?;
-        // This fails if the client has closed first. Then reading sends the answer.
+        // Sending fails if the client has closed first. In that case, reading from the socket sends the answering
+        // frame.
         let _ = socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
         while let Some(Ok(_)) = socket.next().await {}
-        // Closing with unread bytes resets the connection, and the frame could be lost.
+        // The rest is read and discarded: closing with unread bytes resets the connection, and the close frame could be
+        // lost.
         socket.get_mut().shutdown().await.ok()?;
         tokio::io::copy(socket.get_mut(), &mut tokio::io::sink()).await.ok()
     };
@@ -98,18 +103,19 @@ async fn answer(
     outbox: mpsc::Sender<Message>,
     closing: &mut Stopped,
 ) -> End {
-    let mut place: Option<mpsc::Permit<'_, Message>> = None;
-    let mut drained = pin!(sleep(DRAIN_TIME));
+    let mut permit: Option<mpsc::Permit<'_, Message>> = None;
+    let mut drain_timeout = pin!(sleep(DRAIN_TIME));
     while !(requests.is_stopping && requests.is_empty()) {
         tokio::select! {
-            free = outbox.reserve(), if place.is_none() => match free {
-                Ok(free) => place = Some(free),
+            free = outbox.reserve(), if permit.is_none() => match free {
+                Ok(free) => permit = Some(free),
                 Err(_) => return CLOSED,
             },
-            // A response is polled only when its next part can be sent, so a slow client gets fewer results of live reads.
-            Some(part) = requests.next_part(), if place.is_some() => {
-                if let Some(place) = place.take() {
-                    place.send(Message::Binary(part.encode_to_vec().into()));
+            // A response is polled only when its next part can be sent, so a slow client gets fewer results of live
+            // reads.
+            Some(part) = requests.next_part(), if permit.is_some() => {
+                if let Some(permit) = permit.take() {
+                    permit.send(Message::Binary(part.encode_to_vec().into()));
                 }
             }
             message = messages.next() => {
@@ -119,14 +125,15 @@ async fn answer(
             }
             _ = closing.changed(), if !requests.is_stopping => {
                 requests.is_stopping = true;
-                drained.as_mut().reset(Instant::now() + DRAIN_TIME);
+                drain_timeout.as_mut().reset(Instant::now() + DRAIN_TIME);
             }
-            () = &mut drained, if requests.is_stopping => break,
+            () = &mut drain_timeout, if requests.is_stopping => break,
         }
     }
     STOPPING
 }
 
+/// Handles one message from the client. Fails with the reason for closing the socket.
 fn take(requests: &mut Requests, message: Option<Result<Message, Error>>) -> Result<(), End> {
     match message {
         Some(Ok(Message::Binary(message))) => {
@@ -158,12 +165,12 @@ impl<R> Heard<R> {
 
 impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { reader, silence_max, end } = self.get_mut();
+        let Self { reader, silence_max, end: timer } = self.get_mut();
         let read = Pin::new(reader).poll_read(cx, buffer);
         if read.is_pending() {
-            return end.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
+            return timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
-        end.as_mut().reset(Instant::now() + *silence_max);
+        timer.as_mut().reset(Instant::now() + *silence_max);
         read
     }
 }

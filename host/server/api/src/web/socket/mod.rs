@@ -1,6 +1,6 @@
-//! The WebSocket that carries all requests of a browser's tab (docs/clients/http.md). Without TLS, a browser opens only six other
-//! connections to a host, for all its tabs together. Each request in the socket is answered like one that has come alone, and
-//! counts for the socket's connection.
+//! The WebSocket that carries all requests of a browser's tab (docs/clients/http.md). Without TLS, a browser opens only
+//! six other connections to a host, for all its tabs together. Each request in the socket is answered like one that has
+//! come alone, and counts for the socket's connection.
 //!
 //! This file has the handshake, `requests` what the socket carries, and `link` its pings and its end.
 
@@ -23,8 +23,9 @@ use crate::front::Answer;
 pub const PATH: &str = "/socket";
 /// What follows the client's key in the proof that the server knows WebSocket (RFC 6455, section 4.2.2).
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// The headers of the handshake that its requests do not get, and the beginnings of further ones. They describe the handshake
-/// itself, or what the browser and not the page can decode, or they are the browser's credentials for a proxy.
+/// The headers of the handshake that its requests do not get, and the beginnings of further ones. They describe the
+/// handshake itself, or what the browser and not the page can decode, or they are the browser's credentials for a
+/// proxy.
 const NOT_INHERITED: [&str; 6] = ["connection", "upgrade", "cache-control", "pragma", "cookie", "authorization"];
 const NOT_INHERITED_PREFIXES: [&str; 3] = ["sec-", "accept", "content-"];
 
@@ -44,8 +45,8 @@ pub fn open(
         && has(header::UPGRADE, "websocket")
         && has(header::SEC_WEBSOCKET_VERSION, "13");
     let connection = request.extensions().get::<Remote>().cloned().zip(request.extensions().get::<Stopped>().cloned());
-    let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
-    let Some((key, (remote, closing))) = key.zip(connection).filter(|_| is_handshake) else {
+    let key = if is_handshake { request.headers().get(header::SEC_WEBSOCKET_KEY) } else { None };
+    let Some((key, (remote, closing))) = key.zip(connection) else {
         let message = "this is a WebSocket. A proxy must use HTTP/1.1, and pass on the headers Upgrade and Connection";
         return Err(Failure::of_http(StatusCode::BAD_REQUEST, message));
     };
@@ -62,9 +63,11 @@ pub fn open(
     Ok(response.map_err(|error| Refusal::defect("a WebSocket cannot be accepted").caused_by(error))?)
 }
 
-/// The headers of a handshake that count for each of its requests. A page cannot set any, so they are its browser's or its proxy's.
+/// The headers of a handshake that count for each of its requests. A page cannot set any, so they are its browser's or
+/// its proxy's.
 fn inherited(handshake: &HeaderMap) -> Result<HeaderMap, Failure> {
-    // A proxy derives such a token from a login, which a socket would outlast. The libraries fall back on plain requests.
+    // A proxy may derive a bearer token from a login, which the socket would outlast. After this refusal, the client
+    // libraries fall back on plain requests.
     let is_token =
         |value: &HeaderValue| value.as_bytes().get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "));
     if handshake.get_all(header::AUTHORIZATION).iter().any(is_token) {

@@ -41,7 +41,8 @@ pub struct Requests {
     remote: Remote,
     /// The headers that each request gets, in place of its own with these names.
     inherited: HeaderMap,
-    /// What ends each request, and what takes its body until that is complete.
+    /// For each request that is not answered yet: the handle that cancels it, and the sender of its body until that is
+    /// complete.
     open: HashMap<u64, (AbortHandle, Option<mpsc::UnboundedSender<Part>>)>,
     responses: SelectAll<BoxStream<'static, SocketResponse>>,
 }
@@ -66,7 +67,8 @@ impl Requests {
         Some(part)
     }
 
-    /// Takes a part of a request. `None` if the socket must be closed.
+    /// Handles a part of a request. Returns `None` if the client has broken the protocol, so that the socket must be
+    /// closed.
     pub fn take(&mut self, SocketRequest { id, path, headers, body, end, cancel }: SocketRequest) -> Option<()> {
         if cancel {
             self.open.remove(&id).into_iter().for_each(|(abort, _)| abort.abort());
@@ -78,16 +80,23 @@ impl Requests {
         let Some((_, parts)) = self.open.get_mut(&id) else { return Some(()) };
         let part = self.remote.account().charge(PART_BYTES + body.len() as u64).map(|charge| (body, charge));
         let is_last = end || part.is_err();
-        // A request may be answered without its body.
-        let _ = parts.as_ref().map(|parts| parts.send(part.map_err(Status::from)));
-        parts.take_if(|_| is_last);
+        if let Some(parts) = parts {
+            // Sending fails if the request was answered without reading its body.
+            let _ = parts.send(part.map_err(Status::from));
+        }
+        if is_last {
+            *parts = None;
+        }
         Some(())
     }
 
+    /// Begins a request. Returns `None` if the socket must be closed. A request that is only refused gets a response
+    /// instead.
     fn begin(&mut self, id: u64, path: &str, headers: Vec<SocketHeader>) -> Option<()> {
         let account = self.remote.account();
         let max = account.bounds().settings.streams_max;
-        // Canceled requests stay among the responses until those are polled. A whole URL would override `Host`.
+        // Canceled requests stay among the responses until those are polled, so their number needs a limit of its own.
+        // The path must not be a whole URL, which would override `Host`.
         if self.responses.len() as u64 >= 2 * max || self.open.contains_key(&id) || !path.starts_with('/') {
             return None;
         }
@@ -129,12 +138,16 @@ impl Requests {
     }
 }
 
+/// Splits a response into messages of the socket: its head, the parts of its body, and its end.
 fn parts_of(id: u64, response: Response<Body>) -> BoxStream<'static, SocketResponse> {
     let (head, body) = response.into_parts();
     let header = |(name, value): (&HeaderName, &HeaderValue)| {
-        // Only a browser itself reads those of CORS, which are larger than most replies.
-        let is_of_cors = name == header::VARY || name.as_str().starts_with("access-control-");
-        let value = value.to_str().ok().filter(|_| !is_of_cors)?;
+        // The headers of CORS are left out. Only the browser itself would read them, and they are larger than most
+        // replies.
+        if name == header::VARY || name.as_str().starts_with("access-control-") {
+            return None;
+        }
+        let value = value.to_str().ok()?;
         Some(SocketHeader { name: name.to_string(), value: value.to_owned() })
     };
     let part = move || SocketResponse { id, ..SocketResponse::default() };
