@@ -40,8 +40,9 @@ const GLOBAL_UNICAST: Network = v6([0x2000, 0], 3);
 /// Addresses that a gateway translates to the IPv4 address in their last bytes (RFC 6052).
 const TRANSLATED: Network = v6([0x64, 0xff9b], 96);
 
-/// The kind of an address that is not public.
+/// The kind of an address that is not public, such as "private". `None` for a public address.
 fn special(address: IpAddr) -> Option<&'static str> {
+    // A NAT64 address is judged by the IPv4 address that it leads to.
     let address = match address {
         IpAddr::V6(outer) if TRANSLATED.contains(address) => {
             let [.., a, b, c, d] = outer.octets();
@@ -62,20 +63,26 @@ pub enum Reach {
     PublicAnd(Vec<Network>),
 }
 
-/// An address is out of reach. It is not named, so that modules cannot map the hosts' network.
+/// An address is out of reach. The error gives only its kind, so that modules cannot map the hosts' network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a {0} address")]
 pub struct OutOfReach(&'static str);
 
 impl Reach {
-    /// Checks one address.
+    /// Refuses an address that is neither public nor in one of the allowed networks.
     pub(super) fn check(&self, address: IpAddr) -> Result<(), OutOfReach> {
-        let (Self::PublicAnd(networks), address) = (self, address.to_canonical()) else { return Ok(()) };
-        let is_named = networks.iter().any(|network| network.contains(address));
-        special(address).filter(|_| !is_named).map_or(Ok(()), |kind| Err(OutOfReach(kind)))
+        let Self::PublicAnd(networks) = self else { return Ok(()) };
+        let address = address.to_canonical();
+        if networks.iter().any(|network| network.contains(address)) {
+            return Ok(());
+        }
+        match special(address) {
+            Some(kind) => Err(OutOfReach(kind)),
+            None => Ok(()),
+        }
     }
 
-    /// Those of a name's addresses that are within reach. Fails if it has only others.
+    /// Keeps the addresses of a name that are within reach. Fails if the name has addresses, but none within reach.
     pub(super) fn select(&self, addresses: &[IpAddr]) -> Result<Vec<IpAddr>, OutOfReach> {
         let selected: Vec<_> = addresses.iter().copied().filter(|address| self.check(*address).is_ok()).collect();
         match addresses.first() {

@@ -1,8 +1,8 @@
-//! The HTTP client of modules' calls and of webhooks: one attempt of a request. A server is not trusted: its time and its response
-//! are limited, and it cannot redirect. No proxy is used.
+//! The HTTP client of modules' calls and of webhooks: one attempt of a request. A server is not trusted: its time and
+//! its response are limited, and it cannot redirect. No proxy is used.
 //!
-//! A name is resolved once for each connection, which is made only to addresses that were checked. Requests share connections only
-//! if they have the same [`Reach`].
+//! A name is resolved once for each connection, which is made only to addresses that were checked. Requests share
+//! connections only if they have the same [`Reach`].
 
 use std::{
     collections::BTreeMap,
@@ -39,7 +39,8 @@ const HEADERS_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 1_000;
 /// Size of a body that needs no room in the host's budget, and no thread of its own, in bytes.
 pub const SMALL_BYTES: u64 = 16 << 10;
-/// Silence after which a connection with HTTP/2 is pinged, and then closed. The time limit of an attempt ends only its own stream.
+/// Silence after which an HTTP/2 connection is pinged, and then closed. Without the ping a dead connection would stay
+/// in the pool, because the time limit of an attempt ends only its own stream.
 const PING_TIME: Duration = Duration::from_secs(10);
 /// Bytes that a server may send with HTTP/2 before the body is read.
 const WINDOW_BYTES: u32 = 128 << 10;
@@ -47,9 +48,12 @@ const WINDOW_BYTES: u32 = 128 << 10;
 const SKIPPED_BYTES_MAX: usize = 64 << 10;
 /// Time limit for resolving a name, connecting, and the handshake of TLS.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of idle connections to one server, and the time for which they are kept.
-const IDLE_MAX: (usize, Duration) = (64, Duration::from_secs(30));
-/// Maximum number of modules' servers whose idle connections are kept. A destination may stand for any number of servers.
+/// Maximum number of idle connections to one server.
+const IDLE_CONNECTIONS_MAX: usize = 64;
+/// Time for which an idle connection is kept.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of modules' servers whose idle connections are kept. A destination may stand for any number of
+/// servers.
 pub(super) const KEPT_SERVERS_MAX: usize = 64;
 /// Maximum number of pools of connections. Each one with TLS has a copy of the system's CAs.
 const POOLS_MAX: usize = 64;
@@ -59,7 +63,8 @@ const ASKED_PAUSE_MAX: Duration = Duration::from_hours(24);
 /// Why an attempt has no response. No text has a secret, or a URL's path or query.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Nothing was sent, and another attempt would be refused too. The text names the command that helps, if there is one.
+    /// Nothing was sent, and another attempt would be refused too. The text names the command that helps, if there is
+    /// one.
     #[error("{0}")]
     Refused(String),
     /// Nothing was sent, because of this host's condition. It says nothing about the server.
@@ -74,7 +79,8 @@ pub enum Failure {
     /// The time of the attempt has passed. The request may have arrived.
     #[error("the server has not answered within {}", humantime::format_duration(*.0))]
     TimedOut(Duration),
-    /// The request has arrived, and its response exceeds a bound. It has this status, unless its headers could not be read.
+    /// The request has arrived, and its response exceeds a bound. It has this status, unless its headers could not be
+    /// read.
     #[error(
         "the response{} has more than {BODY_BYTES_MAX} bytes of body, or more than {HEADERS_MAX} headers or \
          {HEADERS_BYTES_MAX} bytes of them",
@@ -98,7 +104,8 @@ pub struct Attempt {
     pub timeout: Duration,
     /// The addresses that it may be sent to.
     pub reach: Reach,
-    /// Whether the response's headers and body are wanted. If not, its status counts whatever follows it.
+    /// Whether the response's headers and body are wanted. If not, the attempt has a response as soon as the status has
+    /// arrived, even if the rest is too large, broken or late.
     pub wants_content: bool,
 }
 
@@ -127,7 +134,8 @@ impl Response {
         !self.body.is_empty() && !self.codings().is_empty()
     }
 
-    /// Unpacks the body, and removes the headers that describe its packed form. One that cannot be read stays as it is.
+    /// Decompresses the body, and removes the headers that describe its compressed form. A response whose body cannot
+    /// be decompressed is returned unchanged.
     fn unpacked(mut self) -> Result<Self, Failure> {
         match codings::unpack(&self.body, &self.codings(), BODY_BYTES_MAX) {
             Ok(body) => {
@@ -141,7 +149,8 @@ impl Response {
     }
 }
 
-/// The connections with one reach. They are created when they are first needed, so plain HTTP works on a system without CAs.
+/// The connections with one reach. They are created when they are first needed, so plain HTTP works on a system without
+/// CAs.
 type Pool = Arc<OnceCell<reqwest::Client>>;
 
 /// What the requests of a pool have in common.
@@ -172,11 +181,12 @@ impl Client {
         self.send_within(attempt, |_| async {}).await
     }
 
-    /// Like [`Self::send`], but reads a large body only when `room` has ended for its bytes. That time does not count.
+    /// Like [`Self::send`], but accounts for the memory of a large response. Before it reads such a body, it awaits
+    /// `reserve_memory` with the number of bytes that it needs. That wait does not count toward the attempt's timeout.
     pub async fn send_within<F: Future<Output = ()>>(
         &self,
         attempt: Attempt,
-        room: impl Fn(u64) -> F,
+        reserve_memory: impl Fn(u64) -> F,
     ) -> Result<Response, Failure> {
         let Attempt { method, url, mut headers, body, timeout, reach, wants_content } = attempt;
         // RFC 9110, 8.6. The library sends no length for an empty body.
@@ -184,18 +194,18 @@ impl Client {
             headers.insert(CONTENT_LENGTH, 0.into());
         }
         let pool = self.connections(&url, reach).await?;
-        let end = Instant::now() + timeout;
-        let sent = pool.request(method, url).headers(headers).body(body).send();
-        let mut reply = until(end, timeout, sent).await?;
+        let deadline = Instant::now() + timeout;
+        let sending = pool.request(method, url).headers(headers).body(body).send();
+        let mut reply = until(deadline, timeout, sending).await?;
         let status = reply.status();
         let retry_after = asked_pause(reply.headers(), SystemTime::now());
         let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
         if !wants_content {
-            let mut bytes = 0;
-            while bytes < SKIPPED_BYTES_MAX
-                && let Ok(Some(chunk)) = until(end, timeout, reply.chunk()).await
+            let mut skipped_bytes = 0;
+            while skipped_bytes < SKIPPED_BYTES_MAX
+                && let Ok(Some(chunk)) = until(deadline, timeout, reply.chunk()).await
             {
-                bytes += chunk.len();
+                skipped_bytes += chunk.len();
             }
             return Ok(response);
         }
@@ -205,22 +215,25 @@ impl Client {
         if header_bytes > HEADERS_BYTES_MAX || response.headers.len() > HEADERS_MAX {
             return Err(Failure::TooLarge(Some(status)));
         }
-        let has_room;
-        (response.body, has_room) = read_body(reply, !response.codings().is_empty(), end, timeout, &room).await?;
+        let has_reserved;
+        (response.body, has_reserved) =
+            read_body(reply, !response.codings().is_empty(), deadline, timeout, &reserve_memory).await?;
         if !response.is_packed() {
             return Ok(response);
         }
-        if !has_room
+        // A small compressed body needed no reservation so far, but may expand to a large one.
+        if !has_reserved
             && codings::unpack(&response.body, &response.codings(), SMALL_BYTES as usize) == Err(Packed::TooLarge)
         {
-            room(BODY_BYTES_MAX as u64).await;
+            reserve_memory(BODY_BYTES_MAX as u64).await;
         }
         spawn_blocking(move || response.unpacked()).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
 
-    /// The connections for requests to the server of this URL, and to no other. The caller bounds their time and their responses.
+    /// The connection pool for a request to this URL. Use it for no other server, because only this URL was checked.
+    /// The caller must limit the time of its requests and the size of their responses.
     pub async fn connections(&self, url: &Url, reach: Reach) -> Result<reqwest::Client, Failure> {
-        // An address is not given to the resolver.
+        // The resolver checks the addresses of names, but never sees a URL whose host is a literal address.
         if let Some(address) = url.host_str().and_then(address) {
             reach.check(address).map_err(out_of_reach)?;
         }
@@ -228,13 +241,14 @@ impl Client {
         self.pool(Kind { reach, has_tls: url.scheme() == "https", is_kept }).await
     }
 
-    /// Whether there is room for idle connections to a module's server.
+    /// Whether idle connections to a module's server may stay open. If so, the server counts toward
+    /// [`KEPT_SERVERS_MAX`] from now on.
     fn keeps(&self, url: &Url) -> bool {
         let server = url.origin().ascii_serialization();
         let mut kept = self.kept.lock();
         if !kept.contains_key(&server) {
-            // A pool looks for expired connections only once in their time.
-            kept.retain(|_, called| called.elapsed() < 2 * IDLE_MAX.1);
+            // A pool looks for expired connections only once per timeout, so a connection can last twice as long.
+            kept.retain(|_, called_at| called_at.elapsed() < 2 * IDLE_TIMEOUT);
             if kept.len() >= KEPT_SERVERS_MAX {
                 return false;
             }
@@ -243,53 +257,63 @@ impl Client {
         true
     }
 
-    async fn pool(&self, kind: Kind) -> Result<reqwest::Client, Failure> {
+    /// The pool with this key, which is created at its first use. If there are too many pools, another one is dropped.
+    async fn pool(&self, key: Kind) -> Result<reqwest::Client, Failure> {
         let pool = {
             let mut pools = self.pools.lock();
-            if pools.len() >= POOLS_MAX && !pools.contains_key(&kind) {
+            if pools.len() >= POOLS_MAX && !pools.contains_key(&key) {
                 pools.pop_last();
             }
-            pools.entry(kind.clone()).or_default().clone()
+            pools.entry(key.clone()).or_default().clone()
         };
         let lookups = self.lookups.clone();
         let create =
-            async || spawn_blocking(move || new_pool(kind, lookups)).await.map_err(|error| error.to_string())?;
+            async || spawn_blocking(move || new_pool(key, lookups)).await.map_err(|error| error.to_string())?;
         let created = pool.get_or_try_init(create).await.cloned();
         created.map_err(|why| Failure::NotNow(format!("this host cannot send requests: {why}")))
     }
 }
 
-/// Waits for a step of an attempt, which ends at `end`, when its `timeout` has passed.
+/// Waits for a step of an attempt, until the attempt's `deadline`. The failure quotes its whole `timeout`.
 async fn until<T>(
-    end: Instant,
+    deadline: Instant,
     timeout: Duration,
     step: impl Future<Output = reqwest::Result<T>>,
 ) -> Result<T, Failure> {
-    timeout_at(end.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
+    timeout_at(deadline.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
 }
 
-/// Also returns whether it has asked for room.
+/// Reads a response's body. Also returns whether it has called `reserve_memory`, which it does once if the body is
+/// large.
 async fn read_body<F: Future<Output = ()>>(
     mut reply: reqwest::Response,
-    is_packed: bool,
-    mut end: Instant,
+    is_compressed: bool,
+    mut deadline: Instant,
     timeout: Duration,
-    room: impl Fn(u64) -> F,
+    reserve_memory: impl Fn(u64) -> F,
 ) -> Result<(Bytes, bool), Failure> {
     let too_large = Failure::TooLarge(Some(reply.status()));
-    let announced = reply.content_length();
-    if announced > Some(BODY_BYTES_MAX as u64) {
+    let content_length = reply.content_length();
+    if content_length > Some(BODY_BYTES_MAX as u64) {
         return Err(too_large);
     }
     let mut body = Vec::new();
-    let mut has_room = false;
+    let mut has_reserved = false;
     loop {
-        if !has_room && announced.unwrap_or(body.len() as u64) > SMALL_BYTES {
-            let begun = Instant::now();
-            room(announced.filter(|_| !is_packed).unwrap_or(BODY_BYTES_MAX as u64)).await;
-            (end, has_room) = (end + begun.elapsed(), true);
+        if !has_reserved && content_length.unwrap_or(body.len() as u64) > SMALL_BYTES {
+            // The final size is known only for an uncompressed body with a `Content-Length`.
+            let needed_bytes = match content_length {
+                Some(length) if !is_compressed => length,
+                _ => BODY_BYTES_MAX as u64,
+            };
+            let started_at = Instant::now();
+            reserve_memory(needed_bytes).await;
+            deadline += started_at.elapsed();
+            has_reserved = true;
         }
-        let Some(chunk) = until(end, timeout, reply.chunk()).await? else { return Ok((body.into(), has_room)) };
+        let Some(chunk) = until(deadline, timeout, reply.chunk()).await? else {
+            return Ok((body.into(), has_reserved));
+        };
         if body.len() + chunk.len() > BODY_BYTES_MAX {
             return Err(too_large);
         }
@@ -305,8 +329,8 @@ fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Re
     let builder = reqwest::Client::builder()
         .user_agent(concat!("telegraft/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIME_MAX)
-        .pool_max_idle_per_host(if is_kept { IDLE_MAX.0 } else { 0 })
-        .pool_idle_timeout(IDLE_MAX.1)
+        .pool_max_idle_per_host(if is_kept { IDLE_CONNECTIONS_MAX } else { 0 })
+        .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_headers(HEADERS_MAX)
         .http1_allow_obsolete_multiline_headers_in_responses(true)
         .http1_allow_spaces_after_header_name_in_responses(true)
@@ -320,7 +344,7 @@ fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Re
         .http2_keep_alive_while_idle(true)
         .redirect(Policy::none())
         .no_proxy();
-    // An operator's URL means what the system says, and does not wait for the lookups of modules.
+    // An operator's URL needs no check, so it uses the system's resolver, and does not queue behind modules' lookups.
     let builder = if reach == Reach::Everything { builder } else { builder.dns_resolver(Resolver(reach, lookups)) };
     let builder = if has_tls { builder } else { builder.tls_certs_only([]) };
     builder.build().map_err(|error| root_cause(&error))
@@ -332,18 +356,19 @@ struct Resolver(Reach, Arc<Lookups>);
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let reach = self.0.clone();
-        let all = self.1.clone();
+        let lookups = self.1.clone();
         Box::pin(async move {
             let addresses: Vec<IpAddr> = if is_localhost(name.as_str()) {
                 vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
             } else {
-                all.find(name.as_str(), lookups::of_system).await?
+                lookups.find(name.as_str(), lookups::of_system).await?
             };
             Ok(Box::new(reach.select(&addresses)?.into_iter().map(|address| SocketAddr::new(address, 0))) as Addrs)
         })
     }
 }
 
+/// Turns an error of the HTTP library into a [`Failure`], which says whether the request may have arrived.
 fn failure(error: reqwest::Error) -> Failure {
     let error = error.without_url();
     if let Some(refused) = causes(&error).find_map(|cause| cause.downcast_ref::<OutOfReach>()) {
@@ -374,8 +399,8 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().map(ToString::to_string).unwrap_or_default()
 }
 
-/// The pause of a valid `Retry-After` (RFC 9110, 10.2.3), in whole seconds and within the bound. A date counts from the response's
-/// own `Date`, because the server's clock may differ from this host's.
+/// The pause of a valid `Retry-After` (RFC 9110, 10.2.3), in whole seconds and within the bound. A date counts from the
+/// response's own `Date`, because the server's clock may differ from this host's.
 fn asked_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let date = |name| httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok();
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?;

@@ -24,7 +24,7 @@ pub fn listed<'h>(values: impl Iterator<Item = &'h str>) -> Vec<String> {
     codings.filter(|coding| !matches!(&**coding, "" | "identity")).collect()
 }
 
-/// Undoes the codings of a body.
+/// Undoes the codings of a body, the last one first. No step may produce more than `bytes_max`.
 pub fn unpack(body: &[u8], codings: &[String], bytes_max: usize) -> Result<Vec<u8>, Packed> {
     if codings.len() > CODINGS_MAX {
         return Err(Packed::Unreadable);
@@ -37,6 +37,7 @@ pub fn unpack(body: &[u8], codings: &[String], bytes_max: usize) -> Result<Vec<u
 }
 
 fn decoder<'b>(packed: &'b [u8], coding: &str) -> io::Result<Box<dyn Read + 'b>> {
+    // A zlib header names the method 8 (deflate), and is a multiple of 31 (RFC 1950, 2.2).
     let is_zlib = || packed.first_chunk().is_some_and(|head| head[0] & 15 == 8 && u16::from_be_bytes(*head) % 31 == 0);
     Ok(match coding {
         "gzip" | "x-gzip" => Box::new(MultiGzDecoder::new(packed)),

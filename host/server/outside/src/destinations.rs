@@ -1,5 +1,5 @@
-//! The patterns with which operators name servers: `SCHEME://HOST[:PORT]`, where the host may be `*.DOMAIN` or `*`, and the port
-//! `*`. The directory has them in their normal form, in which hosts and ports are written as in a parsed URL.
+//! The patterns with which operators name servers: `SCHEME://HOST[:PORT]`, where the host may be `*.DOMAIN` or `*`, and
+//! the port `*`. The directory has them in their normal form, in which hosts and ports are written as in a parsed URL.
 
 use std::net::IpAddr;
 
@@ -26,6 +26,7 @@ impl<'a> Pattern<'a> {
     /// Splits a pattern, without checking it.
     pub fn of(text: &'a str) -> Self {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        // The colons of an IPv6 address such as `[::1]` do not begin a port.
         match rest.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
             Some((host, port)) => Self { scheme, host, port: Some(port) },
             None => Self { scheme, host: rest, port: None },
@@ -58,7 +59,7 @@ impl<'a> Pattern<'a> {
     }
 }
 
-/// The address that a URL's host is, unless it is a name.
+/// The IP address that a URL's host spells out, such as `10.0.0.1` or `[::1]`. `None` for a name.
 pub fn address(host: &str) -> Option<IpAddr> {
     host.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
@@ -90,13 +91,15 @@ pub fn normal(text: &str) -> Result<String, String> {
     })
 }
 
+/// The normal form of a pattern, or `None` if the text is not a pattern. The URL parser normalizes the host and the
+/// port, so the wildcards are taken out first, and put back afterwards.
 fn parse(text: &str) -> Option<String> {
     let text = text.strip_suffix('/').unwrap_or(text);
     let (text, any_port) = text.strip_suffix(":*").map_or((text, ""), |rest| (rest, ":*"));
     let (scheme, rest) = text.split_once("://")?;
-    let is_foreign = |letter: char| letter.is_whitespace() || letter.is_control() || "/\\@?#".contains(letter);
+    let is_forbidden = |letter: char| letter.is_whitespace() || letter.is_control() || "/\\@?#".contains(letter);
     let has_two_ports = !any_port.is_empty() && Pattern::of(text).port.is_some();
-    if rest.contains(is_foreign) || has_two_ports {
+    if rest.contains(is_forbidden) || has_two_ports {
         return None;
     }
     let (star, stand_in, rest) = match rest.strip_prefix('*') {

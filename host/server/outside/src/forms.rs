@@ -1,4 +1,5 @@
-//! The normal forms of the URLs, networks and destinations that operators give. A command and a deployment must agree on them.
+//! The normal forms of the URLs, networks and destinations that operators give. A command and a deployment must agree
+//! on them.
 
 use reqwest::Url;
 use telegraft_server_base::refusal::Refusal;

@@ -1,5 +1,5 @@
-//! A module's HTTP request, checked against the destinations of its machine, and completed with its secrets. Decides from one state
-//! of the directory, without I/O.
+//! A module's HTTP request, checked against the destinations of its machine, and completed with its secrets. Decides
+//! from one state of the directory, without I/O.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use crate::{
 
 /// Maximum length of a name that a failure repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 300;
-/// Headers with which a request could reach another server than its URL names, or pass for two requests.
+/// Headers that a module may not set. With them, a request could reach another server than its URL names, or pass for
+/// two requests.
 const HOSTS_OWN: [HeaderName; 4] = [HOST, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE];
 
 /// The header that is not sent: its value, with its secret, is added to the URL's query.
@@ -72,23 +73,28 @@ pub struct Guard<'a> {
 pub struct Allowed {
     attempt: Attempt,
     redaction: Redaction,
-    /// The access tokens that it lacks so far.
+    /// The OAuth clients whose access tokens are filled in when the request is sent, each with the token's place.
     logins: Vec<(Place, Login)>,
 }
 
-/// Where a secret goes: after this text, in a header or in the query.
-struct Place(HeaderName, String);
+/// A header of a request, or a parameter of its query, whose value may end in a secret.
+struct Place {
+    name: HeaderName,
+    /// The text before the secret, such as `Bearer `. For [`QUERY`], it is the parameter's name, such as `key=`.
+    prefix: String,
+}
 
 impl Place {
+    /// Adds the header or the parameter to the attempt. Without a `secret`, it adds a header with only the prefix.
     fn fill(&self, attempt: &mut Attempt, secret: Option<&str>) -> Result<(), Failure> {
-        let Self(name, before) = self;
+        let Self { name, prefix } = self;
         if name == QUERY
             && let Some(secret) = secret
         {
-            attempt.url.query_pairs_mut().append_pair(before.trim_end_matches('='), secret);
+            attempt.url.query_pairs_mut().append_pair(prefix.trim_end_matches('='), secret);
             return Ok(());
         }
-        let value = [before, secret.unwrap_or_default()].concat();
+        let value = [prefix, secret.unwrap_or_default()].concat();
         let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid_header(name.as_str()))?;
         value.set_sensitive(secret.is_some());
         attempt.headers.try_append(name, value).map(drop).map_err(|_| invalid_header(name.as_str()))
@@ -109,32 +115,42 @@ impl Allowed {
         Self { attempt, redaction: Redaction::default(), logins: Vec::new() }
     }
 
-    /// Sends the request once; see [`Client::send_within`]. If the server refuses an access token from an earlier call, it is sent
-    /// again with a new one.
+    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within`] for `reserve_memory`.
+    ///
+    /// If the server answers 401 to a cached access token, the request is sent once more, with a new token.
     pub(crate) async fn send<F: Future<Output = ()>>(
         self,
-        (client, tokens): (&Client, &Tokens),
-        room: impl Fn(u64) -> F,
+        client: &Client,
+        tokens: &Tokens,
+        reserve_memory: impl Fn(u64) -> F,
     ) -> Result<Response, Failure> {
         let Self { attempt, mut redaction, logins } = self;
-        let mut refused = Vec::new();
+        let mut refused_tokens = Vec::new();
         let outcome = loop {
+            let is_first_try = refused_tokens.is_empty();
             let mut attempt = attempt.clone();
-            let mut older = Vec::new();
+            let mut cached_tokens = Vec::new();
             for (place, login) in &logins {
-                let (token, is_new) = tokens.get(client, login, &refused).await?;
+                let (token, is_new) = tokens.get(client, login, &refused_tokens).await?;
                 place.fill(&mut attempt, Some(&token))?;
                 redaction.add(&token);
-                older.extend(Some(token).filter(|_| !is_new && refused.is_empty()));
+                if !is_new {
+                    cached_tokens.push(token);
+                }
             }
-            match client.send_within(attempt, &room).await {
-                Ok(response) if response.status == StatusCode::UNAUTHORIZED && !older.is_empty() => refused = older,
+            let may_retry = is_first_try && !cached_tokens.is_empty();
+            match client.send_within(attempt, &reserve_memory).await {
+                Ok(response) if may_retry && response.status == StatusCode::UNAUTHORIZED => {
+                    refused_tokens = cached_tokens;
+                }
                 outcome => break outcome,
             }
         };
-        if redaction.is_empty() || !outcome.as_ref().is_ok_and(|response| response.body.len() as u64 > SMALL_BYTES) {
+        let has_large_body = outcome.as_ref().is_ok_and(|response| response.body.len() as u64 > SMALL_BYTES);
+        if redaction.is_empty() || !has_large_body {
             return redaction.apply(outcome);
         }
+        // Searching a large body takes milliseconds, which would block an I/O thread.
         spawn_blocking(move || redaction.apply(outcome)).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
 }
@@ -156,8 +172,8 @@ impl Guard<'_> {
             Allowed::of_operator(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
         let Allowed { attempt, redaction, logins } = &mut allowed;
         for Header { name, value, secret } in &request.headers {
-            let own = name.parse().ok().filter(|name| !HOSTS_OWN.contains(name));
-            let place = Place(own.ok_or_else(|| invalid_header(name))?, value.clone());
+            let header_name = name.parse().ok().filter(|name| !HOSTS_OWN.contains(name));
+            let place = Place { name: header_name.ok_or_else(|| invalid_header(name))?, prefix: value.clone() };
             match secret.as_ref().map(|secret| self.secret(secret, &attempt.url)).transpose()? {
                 None => place.fill(attempt, None)?,
                 Some(Secret::Value(value)) => {
@@ -175,7 +191,8 @@ impl Guard<'_> {
         Ok(allowed)
     }
 
-    /// The final refusals of a request with this URL and these secrets that an operator can prevent.
+    /// Says why a request with this URL and these secrets would be refused for good, such as for a missing destination
+    /// or secret. An operator can fix each of these. Empty if nothing is missing, or if the URL is not valid.
     pub fn lacking(&self, url: &str, secrets: &[String]) -> Vec<String> {
         let Ok(url) = Url::parse(url) else { return Vec::new() };
         let of_secrets = secrets.iter().filter_map(|name| self.secret(name, &url).err());
@@ -193,6 +210,7 @@ impl Guard<'_> {
 
     /// The addresses that the machine may reach by this URL.
     fn reach(&self, url: &Url) -> Result<Reach, Failure> {
+        // `None` until a rule allows the URL. An empty list allows it at public addresses only.
         let mut networks = (self.allows_loopback && is_loopback(url)).then(|| LOOPBACK.to_vec());
         for rule in self.rules.covering(RuleKind::Destination, self.machine) {
             let pattern = Pattern::of(&rule.name);
@@ -214,7 +232,7 @@ impl Guard<'_> {
         Ok(Reach::PublicAnd(networks))
     }
 
-    /// A secret, for a request to this URL.
+    /// Decrypts the machine's secret with this name, if that secret is bound to the URL's server.
     fn secret(&self, name: &str, url: &Url) -> Result<Secret, Failure> {
         let machine = self.machine;
         let shown = cut(name, NAME_BYTES_SHOWN_MAX);
@@ -236,7 +254,8 @@ impl Guard<'_> {
             Some(scheme) => {
                 let server = Url::parse(&scheme.token_url).map_err(|_| invalid("token URL"))?;
                 let reach = self.reach(&server)?;
-                Secret::Token(Box::new(Login::new((name, secret.encrypted.clone()), scheme, &value, (server, reach))))
+                let login = Login::new(name, secret.encrypted.clone(), scheme, &value, server, reach);
+                Secret::Token(Box::new(login))
             }
         })
     }
@@ -248,10 +267,11 @@ enum Secret {
     Token(Box<Login>),
 }
 
-/// A URL's server, for a message. A module chooses it, so it has nothing that a shell would run.
+/// A URL's origin, for a message that suggests a command. A module chooses the URL, so characters that a shell would
+/// interpret are replaced.
 fn origin(url: &Url) -> String {
-    let is_foreign = |letter: char| !letter.is_ascii_alphanumeric() && !"-_.:/[]".contains(letter);
-    cut(&url.origin().ascii_serialization(), NAME_BYTES_SHOWN_MAX).replace(is_foreign, "?")
+    let is_unsafe = |letter: char| !letter.is_ascii_alphanumeric() && !"-_.:/[]".contains(letter);
+    cut(&url.origin().ascii_serialization(), NAME_BYTES_SHOWN_MAX).replace(is_unsafe, "?")
 }
 
 #[cfg(test)]

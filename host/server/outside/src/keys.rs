@@ -1,16 +1,19 @@
-//! The keys of secrets, and their encryption. Owns the file `secrets.key_file`, which is read again while the host runs.
+//! The keys of secrets, and their encryption. The keys are in the file `secrets.key_file`, which is read again while
+//! the host runs.
 //!
-//! The file has one key on each line, as 64 hexadecimal digits. Empty lines and those that begin with `#` are ignored. The first key
-//! encrypts, and all decrypt. A key's id is the first 8 hexadecimal digits of its SHA-256.
+//! The file has one key on each line, as 64 hexadecimal digits. Empty lines and those that begin with `#` are ignored.
+//! The first key encrypts, and all decrypt. A key's id is the first 8 hexadecimal digits of its SHA-256.
 //!
-//! An encrypted secret is a random nonce of 12 bytes, the value in ChaCha20-Poly1305 (RFC 8439), and the tag of 16 bytes. The
-//! associated data is the encoded record with only its machines, name and destinations, so none of them can be changed without
-//! the key. A former value has the same form and key, and is bound to the machines, the name and its expiry.
+//! An encrypted secret is a random nonce of 12 bytes, the value in ChaCha20-Poly1305 (RFC 8439), and the tag of 16
+//! bytes. The associated data is the encoded record with only its machines, name and destinations, so none of them can
+//! be changed without the key. A former value has the same form and key, and is bound to the machines, the name and its
+//! expiry.
 //!
 //! A keyed hash is an HMAC-SHA-256. Its key is the HMAC of the text `hash` under the key of the file.
 //!
-//! A protected text is a random salt of 24 bytes, the value in ChaCha20-Poly1305, and the tag, in base64url. Its key is the keyed hash
-//! of the salt and the purpose, and its nonce is zero. Strangers can have any number of them made, so no two share a key.
+//! A protected text is a random salt of 24 bytes, the value in ChaCha20-Poly1305, and the tag, in base64url. Its key is
+//! the keyed hash of the salt and the purpose, and its nonce is zero. Unauthenticated callers can have any number of
+//! such texts made, so each text gets a key of its own.
 
 use std::{
     path::{Path, PathBuf},
@@ -42,9 +45,18 @@ const ID_DIGITS: usize = 8;
 /// Size of the salt of a protected text, in bytes.
 const SALT_BYTES: usize = 24;
 
-/// The keys of a file, with their ids and their keys for hashes.
+/// The keys of a file, in the order of its lines.
 #[derive(Default)]
-pub struct Keys(Vec<(String, LessSafeKey, hmac::Key)>);
+pub struct Keys(Vec<FileKey>);
+
+/// One key of the file.
+struct FileKey {
+    id: String,
+    /// Encrypts secrets.
+    cipher: LessSafeKey,
+    /// The derived key for keyed hashes.
+    hash_key: hmac::Key,
+}
 
 impl Keys {
     /// Parses a file's text. No error quotes it.
@@ -65,17 +77,17 @@ impl Keys {
 
     /// The id of the key that encrypts.
     pub fn first_id(&self) -> Option<&str> {
-        self.0.first().map(|(id, ..)| id.as_str())
+        self.0.first().map(|key| key.id.as_str())
     }
 
     /// Whether one of the keys has this id.
     pub fn has(&self, key_id: &str) -> bool {
-        self.0.iter().any(|(id, ..)| id == key_id)
+        self.0.iter().any(|key| key.id == key_id)
     }
 
     /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
     pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
-        // A record has one key, so its former value moves along.
+        // A record has one key id for both values, so its former value must be encrypted again with the new key.
         let old = self.decrypt_old(&secret);
         self.with_old(self.encrypt_one(secret, value)?, old.as_deref())
     }
@@ -88,21 +100,22 @@ impl Keys {
         Some(Rule { old_encrypted: self.encrypt_one(former(&secret), old)?.encrypted, ..secret })
     }
 
-    /// The former value of a secret, also after its expiry.
+    /// The former value of a secret, even if that value has expired. `None` if there is none, or its key is missing.
     pub fn decrypt_old(&self, secret: &Rule) -> Option<String> {
         self.decrypt(&former(secret))
     }
 
+    /// Encrypts a value into a record with the first key, and leaves the record's former value unchanged.
     fn encrypt_one(&self, secret: Rule, value: &str) -> Option<Rule> {
-        let (id, key, _) = self.0.first()?;
+        let FileKey { id, cipher, .. } = self.0.first()?;
         let mut nonce = [0; NONCE_LEN];
         let mut bytes = value.as_bytes().to_vec();
         SystemRandom::new().fill(&mut nonce).ok()?;
-        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
+        cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
         Some(Rule { key_id: id.clone(), encrypted: [&nonce[..], &bytes].concat().into(), ..secret })
     }
 
-    /// Like [`Self::encrypt`], for an operator's request.
+    /// Like [`Self::encrypt`], but fails with a refusal that tells an operator how to set up a key.
     pub fn seal(&self, secret: Rule, value: &str) -> Result<Rule, Refusal> {
         let message = "this host has no key for secrets: write one with `openssl rand -hex 32` to a file outside the data folder, \
                        copy that to all hosts, and name it in their setting `secrets.key_file`";
@@ -111,8 +124,8 @@ impl Keys {
 
     /// The keyed hash of some bytes. `None` without the key with this id.
     pub fn hash(&self, key_id: &str, bytes: &[u8]) -> Option<Digest> {
-        let (.., key) = self.0.iter().find(|(id, ..)| id == key_id)?;
-        Digest::try_from(hmac::sign(key, bytes).as_ref()).ok()
+        let key = self.0.iter().find(|key| key.id == key_id)?;
+        Digest::try_from(hmac::sign(&key.hash_key, bytes).as_ref()).ok()
     }
 
     /// Encrypts bytes that a client is to bring back. Fails like [`Self::encrypt`].
@@ -120,7 +133,7 @@ impl Keys {
         let mut salt = [0; SALT_BYTES];
         let mut bytes = bytes.to_vec();
         SystemRandom::new().fill(&mut salt).ok()?;
-        let (key, nonce) = single_use(&self.0.first()?.2, &salt, purpose)?;
+        let (key, nonce) = single_use(&self.0.first()?.hash_key, &salt, purpose)?;
         key.seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes).ok()?;
         Some(URL_SAFE_NO_PAD.encode([&salt[..], &bytes].concat()))
     }
@@ -129,8 +142,8 @@ impl Keys {
     pub fn reveal(&self, purpose: &str, text: &str) -> Option<Vec<u8>> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, encrypted) = bytes.split_first_chunk()?;
-        self.0.iter().find_map(|(.., for_hashes)| {
-            let (key, nonce) = single_use(for_hashes, salt, purpose)?;
+        self.0.iter().find_map(|file_key| {
+            let (key, nonce) = single_use(&file_key.hash_key, salt, purpose)?;
             let mut bytes = encrypted.to_vec();
             Some(key.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.to_vec())
         })
@@ -139,9 +152,10 @@ impl Keys {
     /// The value of a secret. `None` without its key, or if its record was changed.
     pub fn decrypt(&self, secret: &Rule) -> Option<String> {
         let (nonce, bytes) = secret.encrypted.split_first_chunk()?;
-        self.0.iter().filter(|(id, ..)| *id == secret.key_id).find_map(|(_, key, _)| {
+        self.0.iter().filter(|key| key.id == secret.key_id).find_map(|key| {
             let mut bytes = bytes.to_vec();
-            let value = key.open_in_place(Nonce::assume_unique_for_key(*nonce), binding(secret), &mut bytes).ok()?;
+            let nonce = Nonce::assume_unique_for_key(*nonce);
+            let value = key.cipher.open_in_place(nonce, binding(secret), &mut bytes).ok()?;
             String::from_utf8(value.to_vec()).ok()
         })
     }
@@ -167,28 +181,33 @@ pub fn lacks_key(Rule { name, machines, key_id, .. }: &Rule) -> String {
     )
 }
 
-fn key(line: &str) -> Option<(String, LessSafeKey, hmac::Key)> {
+/// Parses one line of the file. `None` unless it has exactly [`KEY_DIGITS`] hexadecimal digits.
+fn key(line: &str) -> Option<FileKey> {
     let digits = line.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
     let digits: [u8; KEY_DIGITS] = digits.try_into().ok()?;
     let bytes: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| (high << 4) | low).collect();
     let id = Digest::of(&bytes).to_string().chars().take(ID_DIGITS).collect();
-    let for_hashes = hmac::Key::new(HMAC_SHA256, hmac::sign(&hmac::Key::new(HMAC_SHA256, &bytes), b"hash").as_ref());
-    Some((id, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?), for_hashes))
+    let hash_key = hmac::Key::new(HMAC_SHA256, hmac::sign(&hmac::Key::new(HMAC_SHA256, &bytes), b"hash").as_ref());
+    let cipher = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?);
+    Some(FileKey { id, cipher, hash_key })
 }
 
-/// The key and the nonce of a protected text. Other keyed hashes are shown, but none is of bytes that begin with 0xff.
-fn single_use(for_hashes: &hmac::Key, salt: &[u8; SALT_BYTES], purpose: &str) -> Option<(LessSafeKey, Nonce)> {
-    let key = hmac::sign(for_hashes, &[&b"\xffprotect"[..], &salt[..], purpose.as_bytes()].concat());
+/// Derives the key and the nonce of a protected text. The key is a keyed hash, and other keyed hashes are shown to
+/// clients. None of those is of bytes that begin with 0xff, so the prefix keeps them from revealing this key.
+fn single_use(hash_key: &hmac::Key, salt: &[u8; SALT_BYTES], purpose: &str) -> Option<(LessSafeKey, Nonce)> {
+    let key = hmac::sign(hash_key, &[&b"\xffprotect"[..], &salt[..], purpose.as_bytes()].concat());
     let key = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).ok()?);
     Some((key, Nonce::assume_unique_for_key([0; NONCE_LEN])))
 }
 
-/// A secret's former value as a record. No request goes to such a destination, so it cannot pass for a present one.
+/// A record whose value is the former value of `secret`. Its only destination, `until EXPIRY`, binds the ciphertext to
+/// the expiry. No URL matches that destination, so the former value cannot be passed off as a current one.
 fn former(secret: &Rule) -> Rule {
     let Rule { machines, name, key_id, old_encrypted: encrypted, old_expires_us, .. } = secret.clone();
     Rule { machines, name, key_id, encrypted, destinations: vec![format!("until {old_expires_us}")], ..Rule::default() }
 }
 
+/// The associated data of a secret's encryption: the fields that nobody may change without the key.
 fn binding(secret: &Rule) -> Aad<Vec<u8>> {
     let Rule { machines, name, destinations, scheme, .. } = secret.clone();
     Aad::from(Rule { machines, name, destinations, scheme, ..Rule::default() }.encode_to_vec())
@@ -231,12 +250,13 @@ impl KeyFile {
         if self.path.as_os_str().is_empty() {
             return Ok(());
         }
-        // A read that hangs keeps its thread, also after its caller has left.
+        // One read at a time: a read that hangs keeps its thread even after its caller is gone, so the permit moves
+        // into that thread.
         static TURN: Semaphore = Semaphore::const_new(1);
-        let turn = TURN.acquire().await;
+        let permit = TURN.acquire().await;
         let file = self.clone();
         let read = move || {
-            let _turn = turn;
+            let _permit = permit;
             file.read()
         };
         spawn_blocking(read).await?

@@ -1,4 +1,4 @@
-//! The HTTP requests of modules, webhooks and this host. Owns the guards of what operators allow them
+//! The HTTP requests of modules, webhooks and this host. This crate enforces what operators allow them
 //! (docs/operating/destinations.md). Others decide when a request is sent, and how often.
 //!
 //! | file | owns |

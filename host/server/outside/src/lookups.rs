@@ -1,5 +1,5 @@
-//! The lookups of the names that modules call. Owns how many threads they take: the system's resolver blocks one, also after its
-//! request has timed out, and the host needs the others for its files.
+//! The DNS lookups of the names that modules call. Limits how many threads they take: the system's resolver blocks a
+//! thread even after its request has timed out, and the host needs the other blocking threads for its files.
 
 use std::{
     collections::BTreeMap,
@@ -41,26 +41,27 @@ pub fn of_system(name: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 impl Lookups {
-    /// Finds the addresses of a name by `ask`, unless that is under way.
+    /// Resolves a name with the blocking `resolver`, or joins the lookup of that name that is already running.
     pub async fn find(
         self: Arc<Self>,
         name: &str,
-        ask: impl FnOnce(&str) -> io::Result<Vec<IpAddr>> + Send + 'static,
+        resolver: impl FnOnce(&str) -> io::Result<Vec<IpAddr>> + Send + 'static,
     ) -> Found {
         let running = self.running.lock().get(name).cloned();
         if let Some(lookup) = running {
             return lookup.await;
         }
-        let turn = self.turns.clone().acquire_owned().await;
-        let all = self.clone();
-        let own = name.to_owned();
+        let permit = self.turns.clone().acquire_owned().await;
+        let lookups = self.clone();
+        let owned_name = name.to_owned();
         let look_up = move || {
-            let found = ask(&own).map_err(|error| error.to_string());
-            all.running.lock().remove(&own);
-            drop(turn);
-            found
+            let result = resolver(&owned_name).map_err(|error| error.to_string());
+            lookups.running.lock().remove(&owned_name);
+            drop(permit);
+            result
         };
         let start = || spawn_blocking(look_up).map(|ended| ended.map_err(|error| error.to_string())?).boxed().shared();
+        // Another request may have started the same lookup while this one waited for its permit.
         let lookup = self.running.lock().entry(name.to_owned()).or_insert_with(start).clone();
         lookup.await
     }

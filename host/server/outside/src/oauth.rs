@@ -1,8 +1,8 @@
-//! The access tokens of secrets that are OAuth clients (RFC 6749, 4.4). A host fetches them when it needs them, and has them only in
-//! its memory.
+//! The access tokens of secrets that are OAuth clients (RFC 6749, 4.4). A host fetches them when it needs them, and has
+//! them only in its memory.
 //!
-//! Some token servers take a client's credentials only by Basic authentication, some only in the body, and many refuse a request
-//! with both (2.3.1). So a host tries one way after the other, and begins with the one that has last worked.
+//! Some token servers take a client's credentials only by Basic authentication, some only in the body, and many refuse
+//! a request with both (2.3.1). So a host tries one way after the other, and begins with the one that has last worked.
 
 use std::{
     collections::HashMap,
@@ -30,8 +30,10 @@ use crate::{
 
 /// Time limit of each request for a token.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a token is used if its server does not say, and at most.
-const LIFE: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(24));
+/// How long a token is used if its server does not say.
+const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_mins(5);
+/// The longest lifetime that a server can give a token.
+const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
 /// How long a failure answers all calls that need the token.
 const FAILURE_LIFE: Duration = Duration::from_secs(1);
 /// Maximum length of a token, in bytes.
@@ -50,7 +52,8 @@ const ERRORS: [&str; 6] = [
 pub struct Login {
     /// The secret's name.
     name: String,
-    /// Tells it from other secrets, and from its own earlier values.
+    /// The secret's ciphertext. As the key of the cache, it tells the secret from others, and from its own earlier
+    /// values.
     id: Bytes,
     /// The request with the credentials in its header, and the one with them in its body.
     basic: Attempt,
@@ -78,27 +81,22 @@ impl Display for Refusal {
 }
 
 impl Login {
-    /// The login of the secret `name`, whose encrypted form is `id`.
-    pub(crate) fn new(
-        (name, id): (&str, Bytes),
-        scheme: &SecretScheme,
-        secret: &str,
-        (url, reach): (Url, Reach),
-    ) -> Self {
+    /// Prepares the token requests of the secret `name`, whose encrypted form is `id` and whose value is `secret`.
+    pub(crate) fn new(name: &str, id: Bytes, scheme: &SecretScheme, secret: &str, url: Url, reach: Reach) -> Self {
         let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
         let credentials = STANDARD.encode(format!("{}:{}", encoded(&scheme.client_id), encoded(secret)));
         let headers = HeaderMap::from_iter([
             (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded")),
             (ACCEPT, HeaderValue::from_static("application/json")),
         ]);
-        let request = |own: &[(&str, &str)]| {
-            let given = scheme.parameters.iter().filter_map(|pair| pair.split_once('='));
+        let request = |credential_fields: &[(&str, &str)]| {
+            let configured = scheme.parameters.iter().filter_map(|pair| pair.split_once('='));
             let mut form = form_urlencoded::Serializer::new(String::new());
             form.append_pair("grant_type", "client_credentials");
-            form.extend_pairs(given.filter(|(name, _)| own.iter().all(|(other, _)| other != name)));
+            form.extend_pairs(configured.filter(|(name, _)| credential_fields.iter().all(|(other, _)| other != name)));
             let url = url.clone();
             let headers = headers.clone();
-            let body = form.extend_pairs(own).finish().into();
+            let body = form.extend_pairs(credential_fields).finish().into();
             Attempt {
                 method: Method::POST,
                 url,
@@ -122,7 +120,8 @@ impl Login {
         format!("the secret {} has got no access token: {why}", self.name)
     }
 
-    /// Returns a new token, and how long it may be used. `in_body` says where the credentials go first, and then where they worked.
+    /// Returns a new token, and how long it may be used. `in_body` says whether the credentials are first tried in the
+    /// body or in the header. It is flipped if only the other way works.
     async fn fetch(&self, client: &Client, in_body: &mut bool) -> Result<(String, Duration), Failure> {
         let first = match self.ask(client, *in_body).await? {
             Ok(token) => return Ok(token),
@@ -142,7 +141,8 @@ impl Login {
         Err(Failure::Refused(format!("{}; see `telegraft secret list`", self.told(&why))))
     }
 
-    /// Sends one request.
+    /// Sends one request for a token. The outer error is a failure to get an answer, or a temporary one such as a 503.
+    /// The inner error is the server's refusal, after which the other way of sending the credentials may work.
     async fn ask(&self, client: &Client, in_body: bool) -> Result<Outcome, Failure> {
         let request = if in_body { &self.in_body } else { &self.basic };
         let response = client.send(request.clone()).await.map_err(|failure| match failure {
@@ -155,10 +155,16 @@ impl Login {
         let is_valid = |token: &&str| {
             (MARK.len()..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic())
         };
-        if let Some(token) = answer["access_token"].as_str().filter(is_valid).filter(|_| status.is_success()) {
+        if status.is_success()
+            && let Some(token) = answer["access_token"].as_str().filter(is_valid)
+        {
             let seconds = answer["expires_in"].as_u64().or_else(|| answer["expires_in"].as_str()?.parse().ok());
-            let life = seconds.map_or(LIFE.0, |seconds| Duration::from_secs(seconds).min(LIFE.1) / 10 * 9);
-            return Ok(Ok((token.to_owned(), life)));
+            let lifetime = match seconds {
+                // Nine tenths, so that the token is replaced before it expires.
+                Some(seconds) => Duration::from_secs(seconds).min(TOKEN_LIFETIME_MAX) / 10 * 9,
+                None => TOKEN_LIFETIME_DEFAULT,
+            };
+            return Ok(Ok((token.to_owned(), lifetime)));
         }
         let refusal = Refusal(status, ERRORS.into_iter().find(|error| answer["error"] == *error));
         if status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) {
@@ -184,37 +190,39 @@ type Answer = tokio::sync::Mutex<Known>;
 pub struct Tokens(Mutex<HashMap<Bytes, Arc<Answer>>>);
 
 impl Tokens {
-    /// A token that is not among the `refused` ones. Calls that need the same token share one request. Also returns whether it
-    /// was fetched for this call.
+    /// A token that is not among the `refused` ones. Calls that need the same token share one request. Also returns
+    /// whether it was fetched for this call.
     pub(crate) async fn get(
         &self,
         client: &Client,
         login: &Login,
         refused: &[String],
     ) -> Result<(String, bool), Failure> {
-        let answer = {
-            let mut all = self.0.lock();
-            if all.len() == all.capacity() {
-                let has_expired = |answer: &Answer| {
-                    answer
+        let entry = {
+            let mut entries = self.0.lock();
+            // Expired entries are removed only when the map would otherwise grow.
+            if entries.len() == entries.capacity() {
+                let has_expired = |entry: &Answer| {
+                    entry
                         .try_lock()
-                        .is_ok_and(|answer| answer.last.as_ref().is_none_or(|(_, until)| *until <= Instant::now()))
+                        .is_ok_and(|entry| entry.last.as_ref().is_none_or(|(_, until)| *until <= Instant::now()))
                 };
-                all.retain(|_, answer| !has_expired(answer));
+                entries.retain(|_, entry| !has_expired(entry));
             }
-            all.entry(login.id.clone()).or_default().clone()
+            entries.entry(login.id.clone()).or_default().clone()
         };
-        let mut answer = answer.lock().await;
-        if let Some((known, until)) = &answer.last
+        // The lock is held during the fetch, so that other calls wait for its result.
+        let mut entry = entry.lock().await;
+        if let Some((cached, until)) = &entry.last
             && Instant::now() < *until
-            && !known.as_ref().is_ok_and(|token| refused.contains(token))
+            && !cached.as_ref().is_ok_and(|token| refused.contains(token))
         {
-            return known.clone().map(|token| (token, false));
+            return cached.clone().map(|token| (token, false));
         }
-        let fetched = login.fetch(client, &mut answer.in_body).await;
-        let life = fetched.as_ref().map_or(FAILURE_LIFE, |(_, life)| *life);
+        let fetched = login.fetch(client, &mut entry.in_body).await;
+        let lifetime = fetched.as_ref().map_or(FAILURE_LIFE, |(_, lifetime)| *lifetime);
         let fetched = fetched.map(|(token, _)| token);
-        answer.last = Some((fetched.clone(), Instant::now() + life));
+        entry.last = Some((fetched.clone(), Instant::now() + lifetime));
         fetched.map(|token| (token, true))
     }
 }

@@ -1,7 +1,8 @@
-//! Removes the secrets of a request from its response, which becomes an entry of a log. Servers quote keys in their errors.
+//! Removes the secrets of a request from its response, which becomes an entry of a log. Servers quote keys in their
+//! errors.
 //!
-//! JSON, URLs and HTML may each escape any character, so no list of spellings is complete. The response is unescaped instead, by each
-//! of them and by each pair, and what is found there is replaced in the original.
+//! JSON, URLs and HTML may each escape any character, so no list of spellings is complete. The response is unescaped
+//! instead, by each of them and by each pair, and what is found there is replaced in the original.
 
 use std::ops::Range;
 
@@ -16,8 +17,10 @@ use crate::client::{Failure, Response};
 /// Takes the place of a secret. No secret is shorter, so a response never grows.
 pub const MARK: &str = "[secret]";
 
-/// Minimum and maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
-pub const SECRET_BYTES: (usize, usize) = (MARK.len(), 8 << 10);
+/// Minimum length of a secret, in bytes.
+const SECRET_BYTES_MIN: usize = MARK.len();
+/// Maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
+pub const SECRET_BYTES_MAX: usize = 8 << 10;
 
 /// Checks the value of a secret.
 ///
@@ -25,18 +28,21 @@ pub const SECRET_BYTES: (usize, usize) = (MARK.len(), 8 << 10);
 ///
 /// Says what one looks like.
 pub fn check_secret(value: &str) -> Result<(), String> {
-    let (least, most) = SECRET_BYTES;
     let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
-    if (least..=most).contains(&value.len()) && is_printable {
+    if (SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&value.len()) && is_printable {
         return Ok(());
     }
-    Err(format!("a secret is one line of {least} to {most} printable ASCII characters, without spaces at its ends"))
+    Err(format!(
+        "a secret is one line of {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} printable ASCII characters, without spaces at \
+         its ends"
+    ))
 }
 
 /// How often a text may have been escaped.
 const DEPTH_MAX: u32 = 2;
 
-/// Reads the escape of an ASCII character, from what follows its first byte. Returns the character, and how many bytes it has read.
+/// Reads the escape of an ASCII character, from what follows its first byte. Returns the character, and how many bytes
+/// it has read.
 type Escape = fn(&[u8]) -> Option<(u8, usize)>;
 
 const ESCAPES: [(u8, Escape); 5] =
@@ -45,7 +51,8 @@ const ESCAPES: [(u8, Escape); 5] =
 /// What services want as the password if the key is the user.
 const PLACEHOLDERS: [&str; 2] = ["api_token", "x-oauth-basic"];
 
-/// The secrets of one request, in lowercase, and in the encodings that leave no character as it is.
+/// The byte strings to search a response for: the request's secrets, and their forms in encodings that change every
+/// character, such as base64. All are in lowercase, because the search ignores case.
 #[derive(Clone, Default)]
 pub struct Redaction(Vec<Vec<u8>>);
 
@@ -70,6 +77,7 @@ impl Redaction {
         self.0.dedup();
     }
 
+    /// Adds a text as it is, with `+` for spaces, in hexadecimal, in UTF-16 and in base64.
     fn add_forms(&mut self, secret: &str) {
         if secret.len() < MARK.len() {
             return;
@@ -77,7 +85,8 @@ impl Redaction {
         let hexadecimal = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
         let utf16 = secret.chars().map(String::from).collect::<Vec<_>>().join("\0");
         let mut forms = vec![secret.to_owned(), secret.replace(' ', "+"), hexadecimal, utf16];
-        // Within a longer text in base64, the characters at its ends also have bits of its neighbors.
+        // Base64 encodes groups of three bytes, so a secret within a longer text has three possible alignments. The
+        // characters at its ends also have bits of the neighboring bytes, and are cut off.
         for (before, engine) in (0..3).flat_map(|before| [(before, STANDARD_NO_PAD), (before, URL_SAFE_NO_PAD)]) {
             let encoded = engine.encode(" ".repeat(before) + secret);
             forms.extend(encoded.get((before * 4).div_ceil(3)..(before + secret.len()) * 4 / 3).map(str::to_owned));
@@ -96,7 +105,8 @@ impl Redaction {
         match outcome {
             Ok(response) if !self.is_empty() => {
                 let headers = response.headers.iter().map(|(name, value)| (text(name), text(value))).collect();
-                // Nothing can be found in a body that could not be unpacked. A text only has a wrong label.
+                // A body that could not be decompressed cannot be searched, so all of it is replaced. If it is valid
+                // UTF-8, it is plain text with a wrong `Content-Encoding`.
                 let body = if response.is_packed() && str::from_utf8(&response.body).is_err() {
                     MARK.into()
                 } else {
@@ -109,62 +119,81 @@ impl Redaction {
         }
     }
 
+    /// Replaces each occurrence of a secret with [`MARK`]. Occurrences that overlap get one mark together.
     fn bytes(&self, text: &[u8]) -> Vec<u8> {
-        let mut found = Vec::new();
-        self.find(&text.to_ascii_lowercase(), &|at| at, DEPTH_MAX, &mut found);
-        found.sort_unstable_by_key(|range| range.start);
+        let mut matches = Vec::new();
+        self.find(&text.to_ascii_lowercase(), &|at| at, DEPTH_MAX, &mut matches);
+        matches.sort_unstable_by_key(|range| range.start);
         let mut redacted = Vec::with_capacity(text.len());
-        let mut done = 0;
-        for Range { start, end } in found {
-            if let Some(before) = text.get(done..start) {
+        let mut copied_up_to = 0;
+        for Range { start, end } in matches {
+            if let Some(before) = text.get(copied_up_to..start) {
                 redacted.extend([before, MARK.as_bytes()].concat());
             }
-            done = done.max(end);
+            copied_up_to = copied_up_to.max(end);
         }
-        redacted.extend(text.get(done..).unwrap_or_default());
+        redacted.extend(text.get(copied_up_to..).unwrap_or_default());
         redacted
     }
 
-    /// Finds the secrets in a text in lowercase. `origin` gives the place in the response for each place in it.
-    fn find(&self, text: &[u8], origin: &dyn Fn(usize) -> usize, depth: u32, found: &mut Vec<Range<usize>>) {
+    /// Adds to `matches` the ranges of the response at which `text` has a secret, also after unescaping `text` up to
+    /// `depth` more times. `text` is in lowercase, and `to_original` maps its offsets to those of the response.
+    fn find(&self, text: &[u8], to_original: &dyn Fn(usize) -> usize, depth: u32, matches: &mut Vec<Range<usize>>) {
         for form in self.0.iter().filter(|form| form.len() <= text.len()) {
-            found.extend(memmem::find_iter(text, form).map(|at| origin(at)..origin(at + form.len())));
+            matches.extend(memmem::find_iter(text, form).map(|at| to_original(at)..to_original(at + form.len())));
         }
-        for (first, escape) in ESCAPES.into_iter().filter(|_| depth > 0) {
-            let (plain, skipped) = unescape(text, first, escape);
-            let before = |at| skipped.partition_point(|(place, _)| *place < at);
-            let inner = |at| origin(at + before(at).checked_sub(1).map_or(0, |last| skipped[last].1));
-            if !skipped.is_empty() {
-                self.find(&plain, &inner, depth - 1, found);
+        if depth == 0 {
+            return;
+        }
+        for (first, escape) in ESCAPES {
+            let (plain, shifts) = unescape(text, first, escape);
+            if shifts.is_empty() {
+                continue;
             }
+            let plain_to_original = |at: usize| {
+                let escapes_before = shifts.partition_point(|shift| shift.offset < at);
+                let removed_bytes = escapes_before.checked_sub(1).map_or(0, |last| shifts[last].removed_bytes);
+                to_original(at + removed_bytes)
+            };
+            self.find(&plain, &plain_to_original, depth - 1, matches);
         }
     }
 }
 
-/// Undoes the escapes of one kind. Also returns the place of each in the result, with the bytes that were saved up to and with it.
-fn unescape(mut rest: &[u8], first: u8, escape: Escape) -> (Vec<u8>, Vec<(usize, usize)>) {
+/// An escape that was undone, and how far that has moved the text after it.
+struct EscapeShift {
+    /// The offset of the character in the unescaped text.
+    offset: usize,
+    /// By how many bytes this escape and all earlier ones have shortened the text.
+    removed_bytes: usize,
+}
+
+/// Undoes the escapes that begin with the byte `first`. Returns the text, and the escapes in the order of their
+/// offsets.
+fn unescape(mut rest: &[u8], first: u8, escape: Escape) -> (Vec<u8>, Vec<EscapeShift>) {
     let mut plain = Vec::new();
-    let mut skipped = Vec::new();
-    let mut saved = 0;
+    let mut shifts = Vec::new();
+    let mut removed_bytes = 0;
     while let Some(at) = memchr(first, rest) {
         plain.extend_from_slice(&rest[..at]);
         let (byte, length) = escape(&rest[at + 1..]).unwrap_or((first, 0));
         if length > 0 {
-            saved += length;
-            skipped.push((plain.len(), saved));
+            removed_bytes += length;
+            shifts.push(EscapeShift { offset: plain.len(), removed_bytes });
         }
         plain.push(byte.to_ascii_lowercase());
         rest = &rest[at + 1 + length..];
     }
     plain.extend_from_slice(rest);
-    (plain, skipped)
+    (plain, shifts)
 }
 
 fn number(digits: &[u8], radix: u32) -> Option<u8> {
     u8::from_str_radix(str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?, radix).ok()
 }
 
-/// Those of JavaScript and Python too.
+/// Reads an escape after a backslash, as in JSON, JavaScript and Python. `\n` before a letter or digit counts as a line
+/// break in base64, so it yields that next character.
 fn in_json(rest: &[u8]) -> Option<(u8, usize)> {
     match rest.split_first()? {
         (b'u', digits) => Some((number(digits.get(..4)?, 16)?, 5)),
@@ -174,16 +203,18 @@ fn in_json(rest: &[u8]) -> Option<(u8, usize)> {
     }
 }
 
-/// Base64 may be broken into lines.
+/// Skips a line break, because base64 may be broken into lines. Yields the character after the break.
 fn line_break(rest: &[u8]) -> Option<(u8, usize)> {
     let at = usize::from(rest.first() == Some(&b'\n'));
     Some((*rest.get(at)?, at + 1))
 }
 
+/// Reads the two hexadecimal digits after a `%`.
 fn in_url(rest: &[u8]) -> Option<(u8, usize)> {
     Some((number(rest.get(..2)?, 16)?, 2))
 }
 
+/// Reads a character reference after a `&`, such as `#x2f;` or `amp;`.
 fn in_html(rest: &[u8]) -> Option<(u8, usize)> {
     let end = rest.iter().take(10).position(|byte| *byte == b';')?;
     let byte = match &rest[..end] {

@@ -1,5 +1,6 @@
-//! The one sender of what machines send by HTTP: the calls of modules, and webhooks. Owns the limits on the requests of all
-//! machines of this host, and how an attempt has ended. [`Retries`](telegraft_machine::Retries) decides what follows.
+//! The one sender of what machines send by HTTP: the calls of modules, and webhooks. It limits the requests of all
+//! machines of this host, and reports how an attempt has ended. [`Retries`](telegraft_machine::Retries) decides what
+//! follows.
 
 use std::{
     collections::HashMap,
@@ -8,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_machine::Attempt;
-pub use telegraft_machine::Attempt as Ended;
+pub use telegraft_machine::Attempt as AttemptOutcome;
 use telegraft_ports::memory::{HOST, Holder};
 use telegraft_proto::v1::{HttpHeader, HttpResponse};
 use telegraft_server_base::telemetry::histogram::micros;
@@ -30,7 +31,8 @@ pub struct Sender {
     tokens: Tokens,
     turns: Arc<Shares>,
     destinations: Mutex<HashMap<String, Weak<Shares>>>,
-    /// The bytes of large bodies. A request that has its own must not wait for those of other requests, so they are apart.
+    /// The memory for large bodies. Requests and responses have separate budgets, so that a request that is in flight
+    /// never waits for memory that unsent requests hold.
     requests: Arc<Shares>,
     responses: Arc<Shares>,
 }
@@ -60,12 +62,14 @@ impl Default for Sender {
 impl Sender {
     /// Waits until a machine may send a body of so many bytes to a destination.
     pub async fn turn(&self, machine: Arc<str>, destination: &str, body_bytes: u64) -> Turn {
-        // In this order, the requests that wait for a slow server take nothing from others.
-        let own = self.turns_of(destination).take(&machine, 1).await;
+        // The destination's slot comes first, so that requests that queue for a slow server hold nothing that requests
+        // to other servers need.
+        let destination_slot = self.turns_of(destination).take(&machine, 1).await;
         let body = if body_bytes > SMALL_BYTES { self.requests.take(&machine, body_bytes).await } else { None };
-        Turn { _shares: [own, body, self.turns.take(&machine, 1).await], machine }
+        Turn { _shares: [destination_slot, body, self.turns.take(&machine, 1).await], machine }
     }
 
+    /// The slots of one destination. They exist only while a request holds or awaits one.
     fn turns_of(&self, destination: &str) -> Arc<Shares> {
         let mut destinations = self.destinations.lock();
         destinations.get(destination).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -78,15 +82,15 @@ impl Sender {
         })
     }
 
-    /// Makes one attempt of a request, unless that was refused. A large response comes with its memory, which counts until it is
-    /// dropped.
-    pub async fn send(&self, turn: Turn, request: Result<Allowed, Failure>) -> (Attempt, Option<Share>) {
+    /// Makes one attempt of a request. If the guard has refused the request, reports that as the attempt's end. A large
+    /// response comes with its share of memory, which counts until it is dropped.
+    pub async fn send(&self, permit: Turn, request: Result<Allowed, Failure>) -> (Attempt, Option<Share>) {
         let memory = Mutex::new(None);
-        let room = |bytes| {
-            // That of an earlier response, which a new access token has made obsolete.
+        let reserve_memory = |bytes| {
+            // The request may be repeated with a new access token. Free the first response's memory before waiting.
             *memory.lock() = None;
             let responses = &self.responses;
-            let machine = &turn.machine;
+            let machine = &permit.machine;
             let memory = &memory;
             async move {
                 let share = responses.take(machine, bytes).await;
@@ -94,7 +98,7 @@ impl Sender {
             }
         };
         let outcome = match request {
-            Ok(request) => request.send((&self.client, &self.tokens), room).await,
+            Ok(request) => request.send(&self.client, &self.tokens, reserve_memory).await,
             Err(failure) => Err(failure),
         };
         (attempt(outcome), memory.lock().take())

@@ -1,8 +1,8 @@
-//! A bounded amount that machines share, such as turns or bytes. Owns that neither a machine nor a prefix can take all of it,
-//! however long they keep what they have.
+//! A bounded amount that machines share fairly, such as slots for requests or bytes of memory. Neither a machine nor a
+//! prefix can take all of it, however long they keep what they have.
 //!
-//! The more a machine holds, the more it must leave free: nothing if neither it nor its prefix holds any, and at most a quarter.
-//! Machines that wait take turns.
+//! The more a machine holds, the more it must leave free: nothing if neither it nor its prefix holds any, and at most a
+//! quarter. Machines that wait are served round-robin.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,7 +14,8 @@ use telegraft_directory::first_prefix;
 use telegraft_ports::memory::{HOST, Holder, Pressure};
 use tokio::sync::oneshot;
 
-/// For each unit that a machine holds, up to so many, it must leave one of [`STEPS`] parts free. The same for its prefix.
+/// For each unit that a machine holds, up to so many, it must leave one of [`STEPS`] parts free. The same for its
+/// prefix.
 const MACHINE_STEPS_MAX: u64 = 6;
 const PREFIX_STEPS_MAX: u64 = 2;
 const STEPS: u64 = 32;
@@ -28,6 +29,7 @@ pub struct Shares {
     state: Mutex<State>,
 }
 
+/// The amount that a request waits for, and the channel that gives it its share.
 type Waiter = (u64, oneshot::Sender<Share>);
 
 #[derive(Default)]
@@ -48,12 +50,13 @@ pub struct Share {
 }
 
 impl State {
-    fn change(&mut self, machine: &str, by: impl Fn(u64) -> u64) {
-        self.used = by(self.used);
-        for (all, name) in [(&mut self.machines, machine), (&mut self.prefixes, first_prefix(machine))] {
-            match by(all.get(name).copied().unwrap_or(0)) {
-                0 => all.remove(name),
-                held => all.insert(name.to_owned(), held),
+    /// Applies `update` to the total in use, and to what the machine and its prefix hold.
+    fn change(&mut self, machine: &str, update: impl Fn(u64) -> u64) {
+        self.used = update(self.used);
+        for (holdings, name) in [(&mut self.machines, machine), (&mut self.prefixes, first_prefix(machine))] {
+            match update(holdings.get(name).copied().unwrap_or(0)) {
+                0 => holdings.remove(name),
+                held => holdings.insert(name.to_owned(), held),
             };
         }
     }
@@ -70,9 +73,10 @@ impl Shares {
         Arc::new(Self { limit, unit: 64 << 10, holder: Some(Holder::Http), state: Mutex::default() })
     }
 
-    /// Waits until a machine may have an amount more. That must be at most half of the limit.
+    /// Waits until a machine may take `amount` more, which must be at most half of the limit. A machine's requests are
+    /// served in order. `None` only if the waiter was dropped from the queue without a share.
     pub async fn take(self: &Arc<Self>, machine: &Arc<str>, amount: u64) -> Option<Share> {
-        let given = {
+        let receiver = {
             let mut state = self.state.lock();
             if !state.waiting.contains_key(machine) {
                 if let Some(share) = self.try_take(&mut state, machine, amount) {
@@ -80,13 +84,14 @@ impl Shares {
                 }
                 state.order.push_back(machine.clone());
             }
-            let (give, given) = oneshot::channel();
-            state.waiting.entry(machine.clone()).or_default().push_back((amount, give));
-            given
+            let (sender, receiver) = oneshot::channel();
+            state.waiting.entry(machine.clone()).or_default().push_back((amount, sender));
+            receiver
         };
-        given.await.ok()
+        receiver.await.ok()
     }
 
+    /// Takes `amount` if that leaves enough free for others: the more the machine and its prefix hold, the more.
     fn try_take(self: &Arc<Self>, state: &mut State, machine: &Arc<str>, amount: u64) -> Option<Share> {
         let units = |all: &HashMap<String, u64>, name: &str| all.get(name).map_or(0, |held| held.div_ceil(self.unit));
         let steps = units(&state.machines, machine).min(MACHINE_STEPS_MAX)
@@ -101,33 +106,36 @@ impl Shares {
         Some(Share { of: self.clone(), machine: machine.clone(), amount })
     }
 
+    /// Returns `amount`, and hands it on to waiting machines, one request of each in turn.
     fn release(self: &Arc<Self>, machine: &str, amount: u64) {
         self.holder.inspect(|holder| HOST.release(*holder, amount));
         let mut state = self.state.lock();
-        let mut given = Vec::new();
-        let mut left = amount;
+        let mut grants = Vec::new();
+        let mut ungranted = amount;
         state.change(machine, |held| held - amount);
-        let mut passed = 0;
-        while left > 0
-            && passed < state.order.len()
+        let mut skipped_machines = 0;
+        // Stops when as much was granted as was released, or when a whole round of machines could take nothing.
+        while ungranted > 0
+            && skipped_machines < state.order.len()
             && let Some(next) = state.order.pop_front()
         {
             let mut queue = state.waiting.remove(&next).unwrap_or_default();
-            while queue.pop_front_if(|(_, give)| give.is_closed()).is_some() {}
+            while queue.pop_front_if(|(_, sender)| sender.is_closed()).is_some() {}
             if let Some(share) = queue.front().and_then(|(amount, _)| self.try_take(&mut state, &next, *amount)) {
-                (left, passed) = (left.saturating_sub(share.amount), 0);
-                given.extend(queue.pop_front().map(|(_, give)| (give, share)));
+                ungranted = ungranted.saturating_sub(share.amount);
+                skipped_machines = 0;
+                grants.extend(queue.pop_front().map(|(_, sender)| (sender, share)));
             } else {
-                passed += usize::from(!queue.is_empty());
+                skipped_machines += usize::from(!queue.is_empty());
             }
             if !queue.is_empty() {
                 state.waiting.insert(next.clone(), queue);
                 state.order.push_back(next);
             }
         }
-        // A share that nobody waits for any more is dropped, which takes the lock.
+        // Unlock first: if a waiter is gone, its share is dropped here, and that takes the lock again.
         drop(state);
-        given.into_iter().for_each(|(give, share)| drop(give.send(share)));
+        grants.into_iter().for_each(|(sender, share)| drop(sender.send(share)));
     }
 }
 

@@ -121,7 +121,7 @@ impl Host {
     }
 
     async fn send(&self, machine: &str, request: &Request) -> Result<Response, Failure> {
-        self.check(machine, request)?.send((&self.client, &self.tokens), |_| async {}).await
+        self.check(machine, request)?.send(&self.client, &self.tokens, |_| async {}).await
     }
 
     async fn refusal(&self, machine: &str, request: &Request) -> String {
