@@ -1,5 +1,5 @@
-//! Authentication: from a caller's token or certificate to its identity. Owns the form of tokens, and the file with the
-//! admin token.
+//! Authentication: from a caller's token or certificate to its identity. Also defines the form of tokens, and reads the
+//! file with the admin token.
 
 use std::{
     sync::Arc,
@@ -22,6 +22,8 @@ use crate::{
     test_users::{self, TestUsers},
     watched::Watched,
 };
+
+// An identity's *proof* names the kind of credentials that it comes from.
 
 /// The proof of an identity that comes from a client certificate.
 pub const CERTIFICATE_PROOF: &str = "certificate";
@@ -91,11 +93,11 @@ fn admin_token_hash(text: &str) -> anyhow::Result<[u8; 32]> {
 
 /// The directory's tokens and grants, for one caller.
 pub enum Records {
-    /// Those of this state.
+    /// The records of this state, which a majority has recently confirmed to be current.
     Of(Confirmed),
-    /// No majority confirms them.
+    /// The records may be needed, but no majority confirms this host's copy.
     Unconfirmed,
-    /// Nothing [may be stored](Authenticator::may_be_stored) for its credentials.
+    /// The caller's credentials do not [depend on the records](Authenticator::may_be_stored).
     Unneeded,
 }
 
@@ -113,8 +115,8 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Reads the files that the settings name, and follows their changes and the issuers' keys. Must be called within the
-    /// runtime.
+    /// Reads the files that the settings name, and follows their changes and the issuers' keys. Must be called within
+    /// the runtime.
     ///
     /// # Errors
     ///
@@ -132,8 +134,12 @@ impl Authenticator {
         }))
     }
 
-    /// Whether [`Self::identify`] may need the directory's records. A `copy` that is outdated gives the caller nothing.
+    /// Whether [`Self::identify`] may need the directory's records, so that the caller must get a confirmed state
+    /// first. This host's `copy` may be outdated. That is safe: a wrong `false` only withholds grants, and never adds
+    /// any.
     pub fn may_be_stored(&self, credentials: &Credentials, copy: &State) -> bool {
+        // On an open host, a certificate matters only if the directory gives it grants. Where access is required, it
+        // counts only without a token, and an admin's certificate needs no records unless they add grants.
         let is_granted = |name: &str| copy.needs_confirmation(AccessKind::Certificate, name);
         let by_certificate = |name: &str| {
             if self.settings.required {
@@ -175,6 +181,7 @@ impl Authenticator {
         let is_admin = self.is_admin_certificate(name);
         let granted = match records {
             Records::Of(directory) => directory.access.get(AccessKind::Certificate, name),
+            // An admin from the settings stays one without a majority, so that it can repair the cluster.
             Records::Unconfirmed if !is_admin => return Err(unconfirmed()),
             Records::Unconfirmed | Records::Unneeded => None,
         };
@@ -192,6 +199,7 @@ impl Authenticator {
         !self.issuers.is_empty() && token.contains('.') && !token.starts_with(TEST_USER_PREFIX)
     }
 
+    /// Tries a token as the admin token, a test user's, one that the cluster has created, and a JWT, in this order.
     /// `None` if the token is of no kind that this host accepts.
     fn identify_token(&self, token: &str, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
         let hash = hash(token);
@@ -206,6 +214,7 @@ impl Authenticator {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
             let Records::Of(directory) = records else { return Err(unconfirmed()) };
             let record = directory.access.token(&hash).ok_or_else(unknown)?;
+            // After a rotation, the record is also found by the hash of its former secret, for a grace period.
             let is_former = record.key != hash[..];
             if is_former && record.old_expires_us <= now_us() {
                 return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));

@@ -1,4 +1,5 @@
-//! The requests for an issuer's keys: its OpenID configuration (OpenID Connect Discovery 1.0, section 4), and its JWK set.
+//! The requests for an issuer's keys: its OpenID configuration (OpenID Connect Discovery 1.0, section 4), and its JWK
+//! set.
 
 use std::time::Duration;
 
@@ -78,11 +79,11 @@ fn keys_url_in(configuration: &str, issuer: &str) -> anyhow::Result<Url> {
         serde_json::from_str(configuration).ok().context("it is not a JSON object")?;
     let text = |name| configuration.get(name).and_then(Value::as_str).with_context(|| format!("it has no `{name}`"));
     // Section 4.3: otherwise one tenant of a service could pass for another.
-    let named = text("issuer")?;
+    let claimed_issuer = text("issuer")?;
     ensure!(
-        named == issuer,
+        claimed_issuer == issuer,
         "its `issuer` is {:?}, which must be exactly the setting",
-        cut(named, TEXT_BYTES_SHOWN_MAX)
+        cut(claimed_issuer, TEXT_BYTES_SHOWN_MAX)
     );
     let url = Url::parse(text("jwks_uri")?).context("its `jwks_uri` is not a URL")?;
     let route = KeysRoute::of(url.as_str());

@@ -21,7 +21,8 @@ pub struct Due<'a> {
 }
 
 impl<'a> Due<'a> {
-    /// Finds the tokens that have less than `alarm` left. As for certificates, that is at most a quarter of their life.
+    /// Finds the tokens that have less than `alarm` left, and less than a quarter of their lifetime. Without the second
+    /// rule, a short-lived token would raise an alarm from the start.
     pub fn of(directory: &'a State, alarm: Duration) -> Self {
         let now_us = now_us();
         let is_due = |token: &&AccessRecord| {

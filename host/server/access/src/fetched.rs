@@ -1,8 +1,9 @@
 //! The keys that a host fetches from one issuer: when it asks, and what holds while the issuer gives no usable answer.
 //!
-//! It asks at its start, at an interval, and for a JWT with an unknown key (OpenID Connect Core, section 10.1.1). The newest
-//! set is also kept in the data folder, as `issuer-HASH.json`, for a host that starts while the issuer is down. `HASH` is 16
-//! hexadecimal digits that stand for the issuer's settings. The file has the set's text as one JSON string.
+//! It asks at its start, at an interval, and for a JWT with an unknown key (OpenID Connect Core, section 10.1.1). The
+//! newest set is also kept in the data folder, as `issuer-HASH.json`, for a host that starts while the issuer is down.
+//! `HASH` is 16 hexadecimal digits that stand for the issuer's settings. The file has the set's text as one JSON
+//! string.
 
 use std::{
     path::{Path, PathBuf},
@@ -36,7 +37,8 @@ const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 pub struct Fetched {
     issuer: String,
     /// The folder and the name of the file with the newest set.
-    file: (PathBuf, String),
+    folder: PathBuf,
+    file_name: String,
     state: watch::Sender<State>,
 }
 
@@ -47,11 +49,27 @@ struct State {
     text: Arc<str>,
     /// Why the newest fetch has failed.
     failure: Option<String>,
-    /// The number of fetches that have begun, and that have ended.
+    /// The number of fetches that have started. Fetches are numbered from 1, so this is also the newest one's number.
     begun: u64,
+    /// The number of fetches that have finished, with or without success.
     ended: u64,
-    /// The number of the newest fetch that a caller has asked for, and when it may begin.
-    asked: Option<(u64, Instant)>,
+    /// The newest fetch that a caller has requested. It may have happened already.
+    asked: Option<FetchRequest>,
+}
+
+/// A caller's request for a fetch ahead of the interval.
+#[derive(Clone, Copy)]
+struct FetchRequest {
+    /// The number of the fetch that fulfills the request.
+    number: u64,
+    not_before: Instant,
+}
+
+impl State {
+    /// Whether a caller has requested a fetch that has not started yet.
+    fn has_pending_request(&self) -> bool {
+        self.asked.is_some_and(|request| request.number > self.begun)
+    }
 }
 
 impl Fetched {
@@ -61,7 +79,7 @@ impl Fetched {
         let hash = Sha256::digest(format!("{issuer}\n{keys_url}\n{audience}"));
         let name = format!("issuer-{:016x}.json", hash.iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte)));
         let state = watch::Sender::new(State::default());
-        let fetched = Arc::new(Self { issuer: issuer.clone(), file: (data_dir.to_owned(), name), state });
+        let fetched = Arc::new(Self { issuer: issuer.clone(), folder: data_dir.to_owned(), file_name: name, state });
         tokio::spawn(fetched.clone().follow(Discovery::new(settings), interval));
         fetched
     }
@@ -71,30 +89,38 @@ impl Fetched {
         self.state.borrow().keys.clone()
     }
 
-    /// Asks for a fetch if no key fits a JWT, and waits for it unless it is too far away.
-    pub async fn ask_for(&self, claimed: &Claimed) {
-        if !self.keys().lack_key_of(claimed) {
+    /// Requests a fetch if no key fits a JWT, and waits up to [`WAIT_MAX`] for the key. If the rate limit puts that
+    /// fetch beyond this time, waits only for the fetch that is already running, if any.
+    pub async fn ask_for(&self, jwt: &Claimed) {
+        if !self.keys().lack_key_of(jwt) {
             return;
         }
         let now = Instant::now();
-        let mut asked = None;
+        let mut awaited_fetch = None;
         self.state.send_if_modified(|state| {
-            // A fetch that has begun may have missed the key.
-            let is_new = state.asked.is_none_or(|(number, _)| number <= state.begun);
+            // A fetch that has already started may have missed the key, so only a pending request can be shared.
+            let is_new = !state.has_pending_request();
             if is_new {
-                // If the last time is still ahead, a fetch at its interval has taken the place of that one.
-                let after = |(_, last)| if last > now { last } else { now.max(last + ASKED_PAUSE) };
-                state.asked = Some((state.begun + 1, state.asked.map_or(now, after)));
+                let not_before = match state.asked {
+                    None => now,
+                    // A periodic fetch has fulfilled the last request early, so that request's time is still unused.
+                    Some(last) if last.not_before > now => last.not_before,
+                    Some(last) => now.max(last.not_before + ASKED_PAUSE),
+                };
+                state.asked = Some(FetchRequest { number: state.begun + 1, not_before });
             }
-            asked = state.asked.map(|(number, at)| if at < now + WAIT_MAX { number } else { state.begun });
+            awaited_fetch = state
+                .asked
+                .map(|request| if request.not_before < now + WAIT_MAX { request.number } else { state.begun });
             is_new
         });
         let mut changes = self.state.subscribe();
-        let answered = changes.wait_for(|state| Some(state.ended) >= asked || !state.keys.lack_key_of(claimed));
+        let answered = changes.wait_for(|state| Some(state.ended) >= awaited_fetch || !state.keys.lack_key_of(jwt));
         let _ = timeout(WAIT_MAX, answered).await;
     }
 
-    /// Whether no key fits a JWT, and the issuer has not just confirmed that.
+    /// Whether no key fits a JWT while this host's set may be outdated: a fetch is running, or the last one has failed.
+    /// The JWT may then be valid, so its holder should try again.
     pub fn cannot_tell(&self, claimed: &Claimed) -> bool {
         let state = self.state.borrow();
         let is_current = state.ended > 0 && state.ended == state.begun && state.failure.is_none();
@@ -119,17 +145,18 @@ impl Fetched {
 
     /// Starts the task that writes each new set to the data folder.
     pub fn store(&self) {
-        let file = self.file.clone();
+        let folder = self.folder.clone();
+        let file_name = self.file_name.clone();
         let mut changes = self.state.subscribe();
         tokio::spawn(async move {
             let mut stored: Arc<str> = Arc::default();
             while let Ok(text) = changes.wait_for(|state| state.text != stored).await.map(|state| state.text.clone()) {
                 // This task was prepared before the data folder was locked.
-                let folder = anchor::resolve(&file.0);
-                let name = file.1.clone();
+                let folder = anchor::resolve(&folder);
+                let name = file_name.clone();
                 stored = text.clone();
                 if let Ok(Err(error)) = spawn_blocking(move || replace_file(&folder, &name, &&*text)).await {
-                    tracing::warn!(file = file.1, %error, "cannot store an issuer's keys for the next start");
+                    tracing::warn!(file = file_name, %error, "cannot store an issuer's keys for the next start");
                     sleep(RETRY_PAUSES.max()).await;
                     stored = Arc::default();
                 }
@@ -137,6 +164,7 @@ impl Fetched {
         });
     }
 
+    /// Fetches the keys forever: at the `interval`, sooner after a failure, and when a caller requests it.
     async fn follow(self: Arc<Self>, discovery: Discovery, interval: Duration) {
         let mut changes = self.state.subscribe();
         let mut pauses = RETRY_PAUSES;
@@ -147,13 +175,13 @@ impl Fetched {
             } else {
                 pauses.pause().min(interval)
             };
-            let asked = async {
-                let is_asked = |state: &State| state.asked.is_some_and(|(number, _)| number > state.begun);
-                if let Some((_, at)) = changes.wait_for(is_asked).await.ok().and_then(|state| state.asked) {
-                    sleep_until(at).await;
+            let request_is_due = async {
+                let request = changes.wait_for(State::has_pending_request).await.ok().and_then(|state| state.asked);
+                if let Some(request) = request {
+                    sleep_until(request.not_before).await;
                 }
             };
-            let _ = timeout(pause, asked).await;
+            let _ = timeout(pause, request_is_due).await;
         }
     }
 
@@ -167,11 +195,13 @@ impl Fetched {
         };
         let has_answered = failure.is_none();
         self.state.send_modify(|state| {
-            // The same keys keep the JWTs that they have verified.
+            // An unchanged set is not replaced, because that would drop its cache of verified JWTs.
             if let Some((text, keys)) = set.filter(|(text, _)| **text != *state.text) {
-                (state.text, state.keys) = (text.into(), Arc::new(keys));
+                state.text = text.into();
+                state.keys = Arc::new(keys);
             }
-            (state.failure, state.ended) = (failure, state.begun);
+            state.failure = failure;
+            state.ended = state.begun;
         });
         match self.failure() {
             Some(failure) if Some(&failure) != reported.as_ref() => tracing::warn!("{failure}"),
@@ -181,13 +211,13 @@ impl Fetched {
         has_answered
     }
 
-    /// The set from before this host's start, if it has no newer one. It counts only after a failure, because the issuer may
-    /// have withdrawn a key meanwhile.
+    /// The set from before this host's start, if it has no newer one. It counts only after a failure, because the
+    /// issuer may have withdrawn a key meanwhile.
     async fn stored(&self) -> Option<(String, Keys)> {
         if !self.state.borrow().text.is_empty() {
             return None;
         }
-        let path = anchor::resolve(&self.file.0.join(&self.file.1));
+        let path = anchor::resolve(&self.folder.join(&self.file_name));
         let text: String = serde_json::from_slice(&tokio::fs::read(path).await.ok()?).ok()?;
         Keys::parse_any(&text).ok().map(|keys| (text, keys))
     }

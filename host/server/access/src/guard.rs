@@ -1,5 +1,6 @@
-//! Checks callers by this host's copy of the directory. Owns that whatever rests on the directory needs a recent confirmation
-//! that the copy is current (`host::confirmations`), and that no stream outlasts its caller's credentials.
+//! Checks callers against this host's copy of the directory, and enforces two rules. A decision that depends on the
+//! directory needs a recent confirmation that the copy is current (`host::confirmations`), so that an isolated host
+//! does not accept a revoked token. And no stream outlasts its caller's credentials.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -35,12 +36,12 @@ pub struct Proven {
     directory: Arc<State>,
 }
 
-/// The permit of a subscription that rests on the directory. It is checked before each message. That includes the reports of its
-/// position, so even a quiet subscription asks for a confirmation at each of them.
+/// The permit of a subscription that rests on the directory. It is checked before each message. That includes the
+/// reports of its position, so even a quiet subscription asks for a confirmation at each of them.
 pub struct Permit {
     guard: Guard,
     proven: Proven,
-    /// Covers the state in which the caller was last examined. `None` before the first delivery.
+    /// The confirmation of the state in which the caller was last checked. `None` before the first delivery.
     confirmed: Option<Confirmation>,
 }
 
@@ -55,11 +56,11 @@ impl Permit {
         if self.confirmed.is_some_and(|confirmed| confirmations.lasts(confirmed)) {
             return Ok(());
         }
-        let now = confirmations.recent().await?;
-        self.confirmed = Some(now.by);
+        let current = confirmations.recent().await?;
+        self.confirmed = Some(current.by);
         let Proven { credentials, who, directory } = &self.proven;
         let allowed = self.guard.allowed(who, directory);
-        Box::pin(self.guard.check_unchanged(credentials, who, &allowed, &now)).await.map(drop)
+        Box::pin(self.guard.check_unchanged(credentials, who, &allowed, &current)).await.map(drop)
     }
 }
 
@@ -110,8 +111,8 @@ impl Guard {
         self.logins.as_deref()
     }
 
-    /// Prepares the check of a caller's permissions. Even if another host has authenticated it, the permissions of roles are
-    /// those that this one knows.
+    /// Gives `who` a recent confirmation if it has a role that the directory defines. Without one, such a role gives no
+    /// permissions. Forwarded calls need this too, because each host looks up roles in its own copy of the directory.
     pub async fn confirm_roles(&self, who: &mut Who) -> Result<(), Refusal> {
         let has_stored_role = who.has_stored_role(self.settings(), &self.directory.borrow());
         if has_stored_role && let Who::Client { confirmation, .. } = who {
@@ -122,7 +123,7 @@ impl Guard {
 
     /// Refuses a caller that lacks a permission.
     pub fn check(&self, who: &Who, permission: Permission, scope: Scope<'_>) -> Result<(), Refusal> {
-        let is_permitted = who.has((self.settings(), &self.directory.borrow()), permission, scope);
+        let is_permitted = who.has(self.settings(), &self.directory.borrow(), permission, scope);
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
@@ -144,22 +145,24 @@ impl Guard {
         async move {
             loop {
                 let state = guard.directory.borrow_and_update().clone();
-                let now = match guard.check_unchanged(&credentials, &who, &allowed, &state).await {
-                    Ok(now) => now,
-                    // Meanwhile the stream's permit lets nothing pass.
+                let current_caller = match guard.check_unchanged(&credentials, &who, &allowed, &state).await {
+                    Ok(current_caller) => current_caller,
+                    // No majority confirms the directory now. Waiting is safe: the stream's `Permit` blocks its
+                    // messages.
                     Err(refusal) if refusal.cause == Cause::NotCaughtUp => {
                         tokio::time::sleep(RENEWAL_INTERVAL / 10).await;
                         continue;
                     }
                     Err(refusal) => return refusal,
                 };
-                let expires_us = now.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
-                let left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
-                let pause = left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
-                let seen = state.edition();
+                let expires_us = current_caller.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
+                let time_left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
+                let pause = time_left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
+                let seen_edition = state.edition();
                 drop(state);
                 // Most entries of the directory are about something else.
-                let changed = async { guard.directory.wait_for(|state| !seen.has_access_of(state)).await.map(drop) };
+                let changed =
+                    async { guard.directory.wait_for(|state| !seen_edition.has_access_of(state)).await.map(drop) };
                 if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
                     return ended(Cause::Stopping, "this host is stopping");
                 }
@@ -176,8 +179,8 @@ impl Guard {
         })
     }
 
-    /// Fails unless credentials still prove `who`, and the `directory` gives it what was `allowed`. Returns the caller with its
-    /// present expiry, which a token's rotation changes.
+    /// Fails unless the credentials still prove `who`, and the `directory` still gives it exactly what was `allowed`.
+    /// Returns the caller with its current expiry, which a token's rotation changes.
     async fn check_unchanged(
         &self,
         credentials: &Credentials,
@@ -185,21 +188,23 @@ impl Guard {
         allowed: &Allowance,
         directory: &State,
     ) -> Result<Who, Refusal> {
-        let now = self.authenticate(credentials, None).await?;
-        let [one, other] = [&now, who].map(|who| who.identity().map(|is| (&is.actor, &is.grants, &is.claims)));
-        let is_same = one == other && self.allowed(&now, directory) == *allowed;
-        if is_same { Ok(now) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
+        let current = self.authenticate(credentials, None).await?;
+        let [after, before] = [&current, who]
+            .map(|who| who.identity().map(|identity| (&identity.actor, &identity.grants, &identity.claims)));
+        let is_same = after == before && self.allowed(&current, directory) == *allowed;
+        if is_same { Ok(current) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
     }
 
     /// Finds out who a caller is, by a directory that is recent enough if that matters.
     pub async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
-        let of_login = credentials.token().filter(|token| token.starts_with(logins::PREFIX));
-        if let Some((token, logins)) = of_login.zip(self.logins()) {
+        let login_token = credentials.token().filter(|token| token.starts_with(logins::PREFIX));
+        if let Some((token, logins)) = login_token.zip(self.logins()) {
             let (identity, confirmation) = Box::pin(logins.verify(&logins.open(token)?)).await?;
             return Ok(Who::Client { identity: Some(identity), address, confirmation: Some(confirmation) });
         }
-        let is_stored = self.authenticator.may_be_stored(credentials, &self.directory.borrow());
-        let records = if is_stored {
+        // The refusal for a missing confirmation is left to `identify`, which lets some callers pass without one.
+        let needs_records = self.authenticator.may_be_stored(credentials, &self.directory.borrow());
+        let records = if needs_records {
             self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of)
         } else {
             Records::Unneeded
@@ -213,6 +218,7 @@ impl Guard {
             }
             verified => verified?,
         };
+        // Logins have returned above. No token, certificate or JWT may impersonate a project's user.
         if identity.iter().flat_map(|identity| &identity.actor).any(|actor| is_user_id(&actor.principal)) {
             return Err(Refusal::new(Cause::Unauthenticated, "only a user who has signed in can have this principal"));
         }
@@ -245,10 +251,10 @@ impl Guard {
         records: Records,
     ) -> Result<Option<Arc<Identity>>, Refusal> {
         static TURN: Semaphore = Semaphore::const_new(1);
-        let turn = TURN.acquire().await;
+        let permit = TURN.acquire().await;
         let authenticator = self.authenticator.clone();
         let identify = move || {
-            let _turn = turn;
+            let _permit = permit;
             authenticator.identify(&credentials, &records)
         };
         // The caller is not authenticated, so it does not get the panic's text.

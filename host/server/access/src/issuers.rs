@@ -1,5 +1,5 @@
-//! The issuers whose JWTs this host accepts: which of them a JWT belongs to, where its keys come from, and that no two of
-//! them can name the same principal.
+//! The issuers whose JWTs this host accepts: which of them a JWT belongs to, where its keys come from, and that no two
+//! of them can name the same principal.
 
 use std::{path::Path, sync::Arc};
 
@@ -106,16 +106,19 @@ impl Issuers {
     }
 
     /// The issuer that a JWT claims. One `iss` may have settings for several audiences.
-    fn of(&self, claimed: &Claimed) -> Result<&Issuer, String> {
-        let named = || self.0.iter().filter(|issuer| claimed.is_from(&issuer.settings));
-        let Some(issuer) = named().find(|issuer| claimed.is_for(&issuer.settings)).or_else(|| named().next()) else {
+    fn of(&self, jwt: &Claimed) -> Result<&Issuer, String> {
+        let with_same_iss = || self.0.iter().filter(|issuer| jwt.is_from(&issuer.settings));
+        let Some(issuer) =
+            with_same_iss().find(|issuer| jwt.is_for(&issuer.settings)).or_else(|| with_same_iss().next())
+        else {
             return Err(match &self.0[..] {
                 [only] => format!("its `iss` is not {:?}", only.settings.issuer),
                 _ => "its `iss` is not one of this host's issuers (access.issuers)".to_owned(),
             });
         };
-        // The subjects of the issuer without a name are principals as they are.
-        let prefix = claimed.subject().split_once(':').map(|(prefix, _)| prefix).filter(|prefix| !prefix.is_empty());
+        // The principals of a named issuer are `NAME:SUBJECT`, and those of the unnamed one are plain subjects. So the
+        // unnamed issuer could impersonate another's users with a subject such as `NAME:alice`.
+        let prefix = jwt.subject().split_once(':').map(|(prefix, _)| prefix).filter(|prefix| !prefix.is_empty());
         if issuer.settings.name.is_empty() && self.0.iter().any(|other| Some(&*other.settings.name) == prefix) {
             return Err("its `sub` begins like the principals of another issuer (access.issuers)".to_owned());
         }

@@ -156,7 +156,7 @@ impl Keys {
     pub fn verify(&self, jwt: &str, settings: &IssuerSettings) -> Result<Map<String, Value>, String> {
         let header = jsonwebtoken::decode_header(jwt).map_err(|error| explain(&error, settings))?;
         let mut fitting = self.keys.iter().filter(|key| key.fits(&header));
-        // One verification for each call, whatever a stranger sends.
+        // At most one key is tried, so that an unauthenticated caller cannot cause many verifications with one call.
         let key = match (fitting.next(), fitting.next()) {
             (Some(key), None) => key,
             (None, _) => return Err("this host has no key of its issuer with its `kid` and `alg`".into()),
@@ -165,7 +165,10 @@ impl Keys {
         let mut validation = Validation::new(header.alg);
         validation.set_required_spec_claims(&["exp", "iss", "sub"]);
         validation.set_issuer(&[&settings.issuer]);
-        (validation.validate_aud, validation.validate_nbf, validation.leeway) = (false, true, LEEWAY_S);
+        // `check_audience` does that below.
+        validation.validate_aud = false;
+        validation.validate_nbf = true;
+        validation.leeway = LEEWAY_S;
         let verified = jsonwebtoken::decode(jwt, &key.public, &validation);
         let claims = verified.map_err(|error| explain(&error, settings))?.claims;
         check_type(&header, &claims, settings)?;
@@ -181,20 +184,25 @@ pub fn claim<'c>(claims: &'c Map<String, Value>, path: &str) -> Option<&'c Value
 
 /// Checks that a JWT is meant as a credential. An issuer signs other kinds with the same keys (RFC 8725, 3.11).
 fn check_type(header: &Header, claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
-    let normal = |name: &str| name.to_ascii_lowercase().trim_start_matches("application/").to_owned();
-    let typ = normal(header.typ.as_deref().unwrap_or_default());
+    let normalize = |name: &str| name.to_ascii_lowercase().trim_start_matches("application/").to_owned();
+    let typ = normalize(header.typ.as_deref().unwrap_or_default());
     let key = settings.key("token_type");
     // Keycloak and Cognito say it in a claim.
-    let mut named =
-        ["typ", "token_use"].into_iter().filter_map(|name| claims.get(name)?.as_str()).map(normal).chain([typ.clone()]);
+    let mut declared_types = ["typ", "token_use"]
+        .into_iter()
+        .filter_map(|name| claims.get(name)?.as_str())
+        .map(normalize)
+        .chain([typ.clone()]);
     if !settings.token_type.is_empty() {
-        let has_type = named.any(|name| name == normal(&settings.token_type));
+        let has_type = declared_types.any(|name| name == normalize(&settings.token_type));
         return if has_type { Ok(()) } else { Err(format!("its type is not {:?} ({key})", settings.token_type)) };
     }
-    let is_other = typ.ends_with("+jwt") && !(typ == "at+jwt" || typ.ends_with("-at+jwt"));
+    // Without a configured type, only the kinds that are known not to be credentials are refused. `at+jwt` is an access
+    // token (RFC 9068).
+    let is_other_kind = typ.ends_with("+jwt") && !(typ == "at+jwt" || typ.ends_with("-at+jwt"));
     let is_logout = claims.get("events").is_some_and(|events| events.get(LOGOUT_EVENT).is_some());
-    let is_refresh = named.any(|name| name == "refresh" || name == "offline");
-    if is_other || is_logout || is_refresh {
+    let is_refresh = declared_types.any(|name| name == "refresh" || name == "offline");
+    if is_other_kind || is_logout || is_refresh {
         return Err(format!("its type is not that of an access token or an ID token ({key})"));
     }
     Ok(())
@@ -203,12 +211,12 @@ fn check_type(header: &Header, claims: &Map<String, Value>, settings: &IssuerSet
 /// Checks that a JWT is meant for this cluster. The library could look only at `aud`.
 fn check_audience(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
     let name = if settings.audience_claim.is_empty() { "aud" } else { &settings.audience_claim };
-    let named = match claim(claims, name) {
+    let audiences = match claim(claims, name) {
         Some(Value::Array(list)) if list.iter().all(Value::is_string) => list.as_slice(),
-        Some(one @ Value::String(_)) => std::slice::from_ref(one),
+        Some(audience @ Value::String(_)) => std::slice::from_ref(audience),
         _ => return Err(format!("its `{name}` is missing or malformed ({})", settings.key("audience_claim"))),
     };
-    if named.iter().any(|one| *one == settings.audience) {
+    if audiences.iter().any(|audience| *audience == settings.audience) {
         Ok(())
     } else {
         Err(format!("its `{name}` is not {:?}", settings.audience))
@@ -228,28 +236,33 @@ fn explain(error: &Error, settings: &IssuerSettings) -> String {
     }
 }
 
+/// The identity in the claims of a verified JWT. The error says why the JWT is not accepted, for its holder.
 fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<Identity, String> {
     let subject = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
     if !(1..=SUBJECT_BYTES_MAX).contains(&subject.len()) || subject.chars().any(char::is_control) {
         return Err(format!("its `sub` must have 1 to {SUBJECT_BYTES_MAX} bytes, without control characters"));
     }
-    let own: Vec<&str> = match claim(claims, &settings.grants_claim).filter(|_| !settings.grants_claim.is_empty()) {
+    let grants_claim = if settings.grants_claim.is_empty() { None } else { claim(claims, &settings.grants_claim) };
+    let jwt_grants: Vec<&str> = match grants_claim {
         Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).collect(),
         Some(Value::String(text)) => text.split_whitespace().collect(),
         _ => Vec::new(),
     };
     // The claim may also have values for other services.
-    let own: Vec<String> = own.into_iter().filter(|text| Grant::parse(text).is_ok()).map(str::to_owned).collect();
-    if own.len() > GRANTS_MAX {
-        return Err(format!("it has {} grants, and at most {GRANTS_MAX} are allowed", own.len()));
+    let jwt_grants: Vec<String> =
+        jwt_grants.into_iter().filter(|text| Grant::parse(text).is_ok()).map(str::to_owned).collect();
+    if jwt_grants.len() > GRANTS_MAX {
+        return Err(format!("it has {} grants, and at most {GRANTS_MAX} are allowed", jwt_grants.len()));
     }
-    let passed = settings.claims.iter().filter_map(|name| Some((name, claim(claims, name)?))).map(|(name, value)| {
-        Claim { name: name.clone(), value: value.as_str().map_or_else(|| value.to_string(), str::to_owned) }
-    });
-    let mut passed: Vec<Claim> = passed.collect();
-    passed.sort_by(|one, other| one.name.cmp(&other.name));
-    passed.dedup();
-    if passed.iter().map(|claim| claim.name.len() + claim.value.len()).sum::<usize>() > CLAIMS_BYTES_MAX {
+    let module_claims =
+        settings.claims.iter().filter_map(|name| Some((name, claim(claims, name)?))).map(|(name, value)| Claim {
+            name: name.clone(),
+            value: value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+        });
+    let mut module_claims: Vec<Claim> = module_claims.collect();
+    module_claims.sort_by(|one, other| one.name.cmp(&other.name));
+    module_claims.dedup();
+    if module_claims.iter().map(|claim| claim.name.len() + claim.value.len()).sum::<usize>() > CLAIMS_BYTES_MAX {
         let key = settings.key("claims");
         return Err(format!("its claims for modules ({key}) have more than {CLAIMS_BYTES_MAX} bytes"));
     }
@@ -259,8 +272,8 @@ fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result
         route: None,
         fence: None,
         actor: Some(Actor { principal: settings.principal(subject), proof: PROOF.to_owned(), address: String::new() }),
-        grants: [settings.grants.clone(), own].concat(),
-        claims: passed,
+        grants: [settings.grants.clone(), jwt_grants].concat(),
+        claims: module_claims,
         expires_us: expires_s.saturating_add(LEEWAY_S).saturating_mul(1_000_000),
     })
 }

@@ -1,5 +1,6 @@
-//! The tokens of users who have signed in to a project. A token is an encrypted [`Login`], and has no grants: each call gets them from
-//! the project's present rules. It is bound to the cluster's id, because a restored cluster cannot know which logins have ended.
+//! The tokens of users who have signed in to a project. A token is an encrypted [`Login`], and has no grants: each call
+//! gets them from the project's present rules. It is bound to the cluster's id, because a restored cluster cannot know
+//! which logins have ended.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -40,6 +41,7 @@ fn refuse(why: &str) -> Refusal {
     Refusal::new(Cause::Unauthenticated, format!("{why}: sign in again"))
 }
 
+/// A project's name and its rules of sign-in. `None` if it has no sign-in.
 fn rules_of(Project { name, machines, current, .. }: Project) -> Option<(String, Arc<SignInRules>)> {
     let mut rules = current?.sign_in?;
     // A restore may give a project fewer machines than its rules name.
@@ -104,6 +106,8 @@ impl Logins {
         Ok((self.identity(login, &directory)?, directory.by))
     }
 
+    /// The identity of a login by the project's present rules. Refuses a login that has expired or was ended, and a
+    /// user whom the rules no longer allow.
     fn identity(&self, login: &Login, directory: &Confirmed) -> Result<Arc<Identity>, Refusal> {
         let ended = || refuse("the login has ended");
         let rules = self.rules(directory, &login.project).ok_or_else(ended)?;
@@ -111,6 +115,7 @@ impl Logins {
         if directory.has_ended(login, directory.by) {
             return Err(ended());
         }
+        // A login without an issuer is that of a test user.
         let mut grants = rules.grants.clone();
         if login.issuer.is_empty() {
             let token = format!("{TEST_USER_PREFIX}{}", login.principal);

@@ -1,5 +1,6 @@
-//! The test users of `telegraft dev`, who need no issuer: the token `test-user:NAME` is enough. Owns that no other host takes them.
-//! There is no setting for it. A host must listen on loopback, and have its data in the folder of a `dev` that is running.
+//! The test users of `telegraft dev`, who need no issuer: the token `test-user:NAME` is enough. No other host may
+//! accept them, so there is no setting for it. A host must listen on loopback, and have its data in the folder of a
+//! `dev` that is running.
 
 use std::{collections::BTreeMap, fs, sync::Arc};
 
@@ -27,6 +28,7 @@ impl TestUsers {
     ///
     /// Fails if it does, and the file of the users cannot be read.
     pub fn start(settings: &Settings) -> anyhow::Result<Self> {
+        // The folder of a `dev` is two levels above its hosts' data. A running `dev` holds a lock on a file there.
         let folder = settings.data_dir.ancestors().nth(2).filter(|folder| {
             let is_locked = |file: fs::File| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
             settings.client_listen.ip().is_loopback()
@@ -47,8 +49,8 @@ impl TestUsers {
         Some(self.0.as_ref()?.with(|users| users.keys().filter(|name| *name != "*").cloned().collect()))
     }
 
-    /// The name and the grants in a token; `None` if it is not a test user's. On an open host, where roles give no permissions,
-    /// `:ROLE,ROLE` may follow the name.
+    /// The name and the grants in a token; `None` if it is not a test user's. On an open host, where roles give no
+    /// permissions, `:ROLE,ROLE` may follow the name.
     pub(crate) fn identify<'t>(
         &self,
         token: &'t str,

@@ -51,6 +51,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         }
     }
 
+    /// Reads the file, and parses it if its text has changed. A failure leaves the earlier content in place.
     fn reload(&self) -> anyhow::Result<()> {
         let text = input::decode(&std::fs::read(&self.path)?)?;
         if text != self.current.load().0 {

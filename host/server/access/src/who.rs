@@ -33,7 +33,8 @@ pub enum Who {
         identity: Option<Arc<Identity>>,
         /// Where it is connected from, if it is connected to this host.
         address: Option<SocketAddr>,
-        /// What this call was admitted with. Without it, the roles that the directory defines give nothing.
+        /// The confirmation of the directory with which this call was admitted. Without one, the roles that the
+        /// directory defines give no permissions.
         confirmation: Option<Confirmation>,
     },
     /// Another host, for a part of an operation that it has authorized.
@@ -65,8 +66,8 @@ impl Who {
     /// A client without credentials.
     pub const ANONYMOUS: Self = Self::Client { identity: None, address: None, confirmation: None };
 
-    /// Whoever has called a public route of a project. It may read, write and create: the route has chosen the machine and the method.
-    /// So it takes the directory that has the route.
+    /// The caller of a project's public route. It may read, write and create, because the route has chosen the machine
+    /// and the method. The unused parameter proves that the route was found in a confirmed directory.
     pub fn of_route(_: &Confirmed, project: &str, address: Option<SocketAddr>) -> Self {
         let actor =
             Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
@@ -77,7 +78,8 @@ impl Who {
         }
     }
 
-    /// The author of a revision, in the steps that the cluster makes for it. Its permissions were checked when it was submitted.
+    /// The author of a revision, in the steps that the cluster makes for it. Its permissions were checked when it was
+    /// submitted.
     pub fn of_revision(actor: Option<Actor>, fence: RevisionFence) -> Self {
         let identity = Identity { actor, fence: Some(fence), ..Identity::default() };
         Self::Client { identity: Some(Arc::new(identity)), address: None, confirmation: None }
@@ -89,11 +91,12 @@ impl Who {
         identity.as_ref()?.fence.clone()
     }
 
-    /// This client, in a call through a route. `id` finds a digest of the request's id from the caller's name.
-    pub fn through_route(self, id: impl FnOnce(&str) -> Vec<u8>) -> Self {
+    /// Marks this client's call as one through a route. `request_digest` gets the caller's principal, and returns the
+    /// digest of the request's id.
+    pub fn through_route(self, request_digest: impl FnOnce(&str) -> Vec<u8>) -> Self {
         let Self::Client { identity, address, confirmation } = self else { return self };
         let identity = identity.as_deref().cloned().unwrap_or_default();
-        let route = Some(id(principal(&identity)).into());
+        let route = Some(request_digest(principal(&identity)).into());
         Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address, confirmation }
     }
 
@@ -144,31 +147,34 @@ impl Who {
     }
 
     /// Whether the caller has a permission, according to a host's `settings` and its `directory`.
-    pub fn has(
-        &self,
-        (settings, directory): (&AccessSettings, &State),
-        permission: Permission,
-        scope: Scope<'_>,
-    ) -> bool {
-        let mut grants = self.grants(settings).map(|text| Grant::of(text));
-        let confirmation = if let Self::Client { confirmation, .. } = self { *confirmation } else { None };
+    pub fn has(&self, settings: &AccessSettings, directory: &State, permission: Permission, scope: Scope<'_>) -> bool {
         let is_call =
             matches!(permission, Permission::Describe | Permission::Read | Permission::Write | Permission::Create);
-        // Its project vouches for a login's claims, so no other project may see them, even where anyone may call.
+        // A login may only call the machines that its project grants, even on an open host. Only that project vouches
+        // for the login's claims, so no other project may see them.
         if let Some(login) = self.proven_by(LOGIN_PROOF)
             && !(is_call && login.grants.iter().any(|text| scope.is_within(Grant::of(text))))
         {
             return false;
         }
-        !settings.required
-            || matches!(self, Self::Host)
-            || self.fence().is_some()
-            || (is_call && self.proven_by(ROUTE_PROOF).is_some())
-            || grants.any(|grant| scope.is_within(grant) && directory.gives(grant, permission, confirmation))
+        if !settings.required {
+            return true;
+        }
+        let Self::Client { confirmation, .. } = self else {
+            // The other host has authorized the operation.
+            return true;
+        };
+        let is_revision_step = self.fence().is_some();
+        let is_route_call = is_call && self.proven_by(ROUTE_PROOF).is_some();
+        if is_revision_step || is_route_call {
+            return true;
+        }
+        let mut grants = self.grants(settings).map(|text| Grant::of(text));
+        grants.any(|grant| scope.is_within(grant) && directory.gives(grant, permission, *confirmation))
     }
 
-    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name do not
-    /// depend on it, so that they can repair a cluster without a majority.
+    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name
+    /// do not depend on it, so that they can repair a cluster without a majority.
     pub fn has_stored_credentials(&self, settings: &AccessSettings) -> bool {
         self.identity().is_some_and(|identity| match proof(identity) {
             TOKEN_PROOF | LOGIN_PROOF => true,
@@ -198,12 +204,12 @@ impl Who {
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
         let settings = &host.settings.access;
         (!settings.required && self.proven_by(LOGIN_PROOF).is_none())
-            || self.has((settings, &host.directory.current()), permission, Scope::Machine(machine))
+            || self.has(settings, &host.directory.current(), permission, Scope::Machine(machine))
     }
 
     /// Whether the caller has a permission for the whole cluster.
     pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
-        self.has((&host.settings.access, &host.directory.current()), permission, Scope::Cluster)
+        self.has(&host.settings.access, &host.directory.current(), permission, Scope::Cluster)
     }
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
@@ -216,13 +222,13 @@ impl Who {
         }
     }
 
-    /// Like [`Self::permit`], for a write or a read. Returns the caller as the module sees it; `None` if it is anonymous and
-    /// has no role, or while some host would not understand it.
+    /// Like [`Self::permit`], for a write or a read. Returns the caller as the module sees it. `None` if the caller is
+    /// anonymous, has no role for the machine, and has not come through a route.
     pub fn calling(&self, host: &HostState, permission: Permission, machine: &str) -> Result<Option<Caller>, Refusal> {
         self.permit(host, permission, machine)?;
         let grants = self.grants(&host.settings.access).map(|text| Grant::of(text));
-        let here = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
-        let mut roles: Vec<String> = here.map(|grant| grant.role.to_owned()).collect();
+        let machine_grants = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
+        let mut roles: Vec<String> = machine_grants.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();
         let route =
             if let Self::Client { identity: Some(identity), .. } = self { identity.route.clone() } else { None };
@@ -288,7 +294,7 @@ mod tests {
         for required in [true, false] {
             let settings =
                 AccessSettings { required, anonymous: vec!["write".to_owned()], ..AccessSettings::default() };
-            let has = |permission, name| who.has((&settings, &State::default()), permission, Scope::Machine(name));
+            let has = |permission, name| who.has(&settings, &State::default(), permission, Scope::Machine(name));
             assert!(has(Permission::Write, "team/a"));
             assert!(!has(Permission::Sql, "team/a") && !has(Permission::Read, "other"));
         }
