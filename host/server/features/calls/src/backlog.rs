@@ -1,5 +1,5 @@
-//! When a machine's calls need an operator, and what `telegraft status` and the console say then. All of it follows from the
-//! machine's totals, so nothing is read.
+//! When a machine's calls need an operator, and what `telegraft status` and the console say then. All of it follows
+//! from the machine's totals, so nothing is read.
 
 use std::time::Duration;
 
@@ -56,22 +56,28 @@ impl Backlog {
         })
     }
 
-    /// Describes its calls that wait. Nothing is lost yet, and a clone may be held on purpose, so they are not a problem.
+    /// Describes the machine's calls that wait, if it is held or they are stuck. That is only a warning: nothing is
+    /// lost yet, and a clone may be held on purpose. `name` gives the machine's name.
     pub fn warning(&self, name: impl FnOnce() -> String) -> Option<String> {
-        let held = |name| {
+        let release_advice = |name| {
             format!(
                 "the machine is held: if its original no longer runs, `telegraft machine calls release --machine {name}` lets it send"
             )
         };
-        let advice = match (self.is_held(), self.is_stuck()) {
-            (false, _) if self.calls.held && self.is_marked => return Some(held(name())),
-            (true, _) => held(name()),
-            (_, true) if self.lacks_room => format!(
+        let advice = if self.is_held() {
+            release_advice(name())
+        } else if self.calls.held && self.is_marked {
+            // No call is pending, so the advice is the whole warning.
+            return Some(release_advice(name()));
+        } else if !self.is_stuck() {
+            return None;
+        } else if self.lacks_room {
+            format!(
                 "results that wait for their handlers have filled database_bytes: see `telegraft machine calls --machine {}`",
                 name()
-            ),
-            (_, true) => format!("it is stuck: `telegraft machine calls --machine {}` says why", name()),
-            _ => return None,
+            )
+        } else {
+            format!("it is stuck: `telegraft machine calls --machine {}` says why", name())
         };
         let pending = self.calls.pending;
         let waited = format_roughly(Duration::from_secs(self.waited.as_secs()));
@@ -99,11 +105,11 @@ pub struct Backlogs {
 
 impl Backlogs {
     /// Counts one machine.
-    pub fn add(&mut self, one: &Backlog) {
-        self.pending += one.calls.pending;
-        self.waited_max = self.waited_max.max(if one.is_held() { Duration::ZERO } else { one.waited });
-        self.stuck += u64::from(one.is_stuck());
-        self.held += u64::from(one.is_held());
-        self.parked += u64::from(one.calls.parked > 0);
+    pub fn add(&mut self, backlog: &Backlog) {
+        self.pending += backlog.calls.pending;
+        self.waited_max = self.waited_max.max(if backlog.is_held() { Duration::ZERO } else { backlog.waited });
+        self.stuck += u64::from(backlog.is_stuck());
+        self.held += u64::from(backlog.is_held());
+        self.parked += u64::from(backlog.calls.parked > 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Takes one step with a call that drops a machine. The drop itself is that of an operator, with its fence and its audit record.
+//! Takes one step with a call that drops a machine. The drop itself is that of an operator, with its fence and its
+//! audit record.
 
 use std::sync::Arc;
 
@@ -15,23 +16,25 @@ use crate::{permits::dropper, receiving::unanswered, shipping::set_route};
 
 const TOO_EARLY: &str = "a module can drop machines only when all hosts run this version: finish the upgrade first";
 
-/// Takes the next step with a drop by the machine `from`, whose slot is filled.
-pub async fn step(machines: Arc<Machines>, from: &Machine, shipment: &Shipment) -> Result<Shipped, Refusal> {
+/// Takes the next step with a drop by the machine `sender`, whose slot is filled.
+pub async fn step(machines: Arc<Machines>, sender: &Machine, shipment: &Shipment) -> Result<Shipped, Refusal> {
     let name = &*shipment.name;
-    let deadline = from.writes.deadline(None);
+    let deadline = sender.writes.deadline(None);
     let directory = machines.current_directory(deadline).await?;
-    let who = dropper(from, name).await?;
-    let holder = match &who {
-        // A leader of an earlier release delivers the call, and gets this code from the receiver.
-        _ if !directory.supports(ClusterFeature::MachineDrops) => {
-            Err((FailureCode::Unimplemented, TOO_EARLY.to_owned()))
-        }
-        _ if name == MAIN_NAME => Err((FailureCode::PermissionDenied, format!("the machine {name} cannot be dropped"))),
-        Err(why) => Err((FailureCode::PermissionDenied, why.clone())),
-        Ok(_) => Ok(directory.machine(name).map(|record| Holder { group: record.group, named_us: record.named_us })),
+    let who = dropper(sender, name).await?;
+    // The machine that has the name now, if any, or why the call is refused.
+    let holder = if !directory.supports(ClusterFeature::MachineDrops) {
+        // The same code that the receiver answers if a leader of an earlier release delivers this call.
+        Err((FailureCode::Unimplemented, TOO_EARLY.to_owned()))
+    } else if name == MAIN_NAME {
+        Err((FailureCode::PermissionDenied, format!("the machine {name} cannot be dropped")))
+    } else if let Err(why) = &who {
+        Err((FailureCode::PermissionDenied, why.clone()))
+    } else {
+        Ok(directory.machine(name).map(|record| Holder { group: record.group, named_us: record.named_us }))
     };
     let group = match shipment.drop_step(holder, |group| directory.machines.contains_key(&group)) {
-        DropStep::Route(route) => return set_route(from, route, deadline).await,
+        DropStep::Route(route) => return set_route(sender, route, deadline).await,
         DropStep::End(reply) => return Ok(Shipped::Sent(reply)),
         DropStep::Drop(group) => group,
     };

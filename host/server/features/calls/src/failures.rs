@@ -1,5 +1,5 @@
-//! Which failed attempts of calls a leader adds to the machine's log lines, for `telegraft logs` and `telegraft dev`. The lines
-//! need only the permission `inspect`, so they have no body, header or query.
+//! Which failed attempts of calls a leader adds to the machine's log lines, for `telegraft logs` and `telegraft dev`.
+//! The lines need only the permission `inspect`, so they have no body, header or query.
 
 use prost::Message as _;
 use telegraft_machine::{Attempt, Shipment, Shipped};
@@ -10,57 +10,63 @@ use telegraft_proto::{
 use telegraft_server_base::{refusal::code_name, telemetry::meters::METERS};
 use telegraft_server_replica::records::guests::{Logger, call_failed};
 
-/// Number of shipments in a row without an effect from which they are told. Their pauses outlast an election.
+/// Number of consecutive shipments without an effect from which they are logged. The pauses between that many outlast
+/// an election, so an ordinary change of leader logs nothing.
 const SHIPMENTS_MIN: u32 = 8;
 
-/// Counts an attempt of a request, and tells of its failure if it is the call's first, second, fourth and so on. `before` has
-/// the earlier ones.
-pub fn attempted(logger: &Logger, call: &OutgoingCall, before: &CallAttempts, attempt: &Attempt, now_us: u64) {
+/// Counts an attempt of an HTTP request in the metrics, and logs its failure. A final failure is always logged, and one
+/// that is retried only in the call's first, second, fourth attempt and so on. `earlier` describes the earlier
+/// attempts.
+pub fn attempted(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, attempt: &Attempt, now_us: u64) {
     let Some(Target::Request(request)) = &call.target else { return };
-    let tell = |what: &str| {
+    let log = |what: &str| {
         let url = request.url.split(['?', '#']).next().unwrap_or_default();
         call_failed(logger, call.index, || format!("call {} ({} {url}) {what}", call.id, request.method));
     };
-    let number = before.failures.saturating_add(1);
+    let attempt_number = earlier.failures.saturating_add(1);
     METERS.requests.add(u64::from(!matches!(attempt, Attempt::Postponed(_))));
-    let failed = |why: &str| {
+    let record_retried_failure = |why: &str| {
         METERS.requests_failed.add(1);
-        if number.is_power_of_two() {
-            tell(&format!("has failed in attempt {number}: {why}"));
+        if attempt_number.is_power_of_two() {
+            log(&format!("has failed in attempt {attempt_number}: {why}"));
         }
     };
     match attempt {
-        Attempt::Responded(response, asked_us) => match response.status {
+        // A retryable status with `Retry-After` ends the call if that pause outlasts the call's time for attempts. Any
+        // other status from 300 on is the call's result, and is logged only if no handler will see it.
+        Attempt::Responded(response, retry_after_us) => match response.status {
             status
-                if *asked_us > 0
+                if *retry_after_us > 0
                     && (matches!(status, 408 | 429 | 500 | 502..=504) || request.statuses.contains(&status)) =>
             {
-                let why = Attempt::answered(status, *asked_us);
-                if now_us.saturating_add(*asked_us).saturating_sub(call.time_us) / 1_000 > request.give_up_after_ms {
+                let why = Attempt::answered(status, *retry_after_us);
+                if now_us.saturating_add(*retry_after_us).saturating_sub(call.time_us) / 1_000
+                    > request.give_up_after_ms
+                {
                     METERS.requests_failed.add(1);
-                    tell(&format!("has no further attempt: {why}, which outlasts the time for attempts"));
+                    log(&format!("has no further attempt: {why}, which outlasts the time for attempts"));
                 } else {
-                    failed(&why);
+                    record_retried_failure(&why);
                 }
             }
             status if matches!(status, 408 | 429 | 500..) || request.statuses.contains(&status) => {
-                failed(&Attempt::answered(status, 0));
+                record_retried_failure(&Attempt::answered(status, 0));
             }
-            status @ 300.. if call.handler.is_empty() => tell(&format!("has the status {status}, and no handler")),
+            status @ 300.. if call.handler.is_empty() => log(&format!("has the status {status}, and no handler")),
             _ => {}
         },
         Attempt::Refused(why) | Attempt::TooLarge(why) => {
             METERS.requests_failed.add(1);
-            tell(&format!("has failed for good: {why}"));
+            log(&format!("has failed for good: {why}"));
         }
-        Attempt::Postponed(why) if *why != before.failure => tell(&format!("has to wait: {why}")),
+        Attempt::Postponed(why) if *why != earlier.failure => log(&format!("has to wait: {why}")),
         Attempt::Postponed(_) => {}
-        Attempt::NotConnected(why) | Attempt::Broken(why) | Attempt::TimedOut(why) => failed(why),
+        Attempt::NotConnected(why) | Attempt::Broken(why) | Attempt::TimedOut(why) => record_retried_failure(why),
     }
 }
 
-/// Tells of calls of a machine that are refused, or that keep waiting. `failures` counts the shipments before this one that
-/// have had no effect.
+/// Logs calls of another machine that are refused, or that keep waiting. `failures` counts the shipments before this
+/// one that have had no effect.
 pub fn shipped(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &Shipped) {
     if let Shipped::Sent(reply) = shipped {
         rejected(logger, shipment, reply);
@@ -79,7 +85,8 @@ pub fn shipped(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &Sh
     });
 }
 
-/// Tells of the calls without a handler that their receiver has rejected. The message of a rejection is the receiver's data.
+/// Logs the calls without a handler that their receiver has rejected. A rejection's message is the receiver's data, so
+/// it is left out, except for drops, whose messages come from the host.
 fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
     for result in reply.results.iter().filter_map(|result| CallResult::decode(result.clone()).ok()) {
         if let Some(Outcome::Failure(error)) = result.outcome
@@ -101,7 +108,7 @@ fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
     }
 }
 
-/// Tells whose handler has failed in the entry at `index`, which has brought the call's result.
+/// Logs that a call's handler has failed in the entry at `index`, which has brought the call's result.
 pub fn unhandled(logger: &Logger, index: u64, call: &OutgoingCall) {
     call_failed(logger, index, || {
         let handler = &call.handler;

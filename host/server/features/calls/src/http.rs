@@ -14,31 +14,32 @@ use telegraft_server_outside::{
 use crate::{permits, state::Calls};
 
 /// Sends a call of a machine once. Also returns the memory of a large response.
-pub async fn attempt(of: &Machine, calls: &Calls, call: &OutgoingCall, turn: Turn) -> (Attempt, Option<Share>) {
-    let Some(Target::Request(asked)) = &call.target else {
+pub async fn attempt(machine: &Machine, calls: &Calls, call: &OutgoingCall, permit: Turn) -> (Attempt, Option<Share>) {
+    let Some(Target::Request(target)) = &call.target else {
         return (Attempt::Refused("the call is no request".to_owned()), None);
     };
-    if of.host.clock.now_us().saturating_sub(call.time_us) / 1_000 > asked.give_up_after_ms {
+    // The time for attempts may have run out while the call waited for its permit.
+    if machine.host.clock.now_us().saturating_sub(call.time_us) / 1_000 > target.give_up_after_ms {
         return (Attempt::Postponed("the call has waited for its turn".to_owned()), None);
     }
-    let header = |OutgoingHeader { name, value, secret }| Header {
+    let to_header = |OutgoingHeader { name, value, secret }| Header {
         name,
         value,
         secret: Some(secret).filter(|name| !name.is_empty()),
     };
-    let key = Header { name: IDEMPOTENCY_KEY.to_owned(), value: asked.idempotency_key.clone(), secret: None };
+    let key = Header { name: IDEMPOTENCY_KEY.to_owned(), value: target.idempotency_key.clone(), secret: None };
     let request = Request {
-        method: asked.method.clone(),
-        url: asked.url.clone(),
-        headers: asked
+        method: target.method.clone(),
+        url: target.url.clone(),
+        headers: target
             .headers
             .iter()
             .cloned()
-            .map(header)
+            .map(to_header)
             .chain(Some(key).filter(|key| !key.value.is_empty()))
             .collect(),
         body: call.body.clone(),
-        timeout: Duration::from_millis(asked.timeout_ms.into()),
+        timeout: Duration::from_millis(target.timeout_ms.into()),
     };
-    calls.http.send(turn, permits::allow(of, &calls.keys, &request).await).await
+    calls.http.send(permit, permits::allow(machine, &calls.keys, &request).await).await
 }

@@ -1,5 +1,6 @@
-//! The calls that modules make of HTTP servers and of other machines (docs/modules/calls.md). A machine's leader sends them.
-//! [`telegraft_machine::Sender`] decides what and when; this crate has the sockets, the timers and the limits of the host.
+//! The calls that modules make of HTTP servers and of other machines (docs/modules/calls.md). A machine's leader sends
+//! them. [`telegraft_machine::Sender`] decides what and when; this crate has the sockets, the timers and the limits of
+//! the host.
 //!
 //! | file | owns |
 //! |---|---|

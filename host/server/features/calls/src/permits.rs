@@ -1,4 +1,4 @@
-//! What a machine may call, by this host's copy of the directory. Owns how recent that copy must be: a permission rests on a
+//! What a machine may call, by this host's copy of the directory. That copy must be recent: a permission rests on a
 //! confirmation within `access.revocation_time`, as a token does, and a refusal is final only after a new one. The
 //! machine's name comes from the same copy as its destinations, secrets and grants.
 
@@ -29,13 +29,13 @@ const UNNAMED: &str = "the machine is getting another name";
 /// # Errors
 ///
 /// If it is not allowed, or that cannot be decided now.
-pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
-    let allow = |directory: &Confirmed, machine: &str| {
+pub async fn allow(machine: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
+    let allow = |directory: &Confirmed, name: &str| {
         let keys = keys.current();
-        let allows_loopback = of.host.settings.destinations.loopback;
-        Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
+        let allows_loopback = machine.host.settings.destinations.loopback;
+        Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
-    decide(of, allow).await.map_err(|why| Failure::NotNow(why.message))?
+    decide(machine, allow).await.map_err(|why| Failure::NotNow(why.message))?
 }
 
 /// Why requests of a machine would be refused, if they have this URL and these secrets. Sends nothing.
@@ -43,14 +43,15 @@ pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Al
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
-    let check = |directory: &Confirmed, machine: &str| {
+pub async fn lacking(machine: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
+    let check = |directory: &Confirmed, name: &str| {
         let keys = keys.current();
-        let allows_loopback = of.host.settings.destinations.loopback;
-        let causes = Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
+        let allows_loopback = machine.host.settings.destinations.loopback;
+        let causes =
+            Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
     };
-    Ok(decide(of, check).await?.err().unwrap_or_default())
+    Ok(decide(machine, check).await?.err().unwrap_or_default())
 }
 
 /// A machine as the module of `receiver` sees it, if it may write there. Does not tell whether `receiver` exists.
@@ -58,8 +59,8 @@ pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]
 /// # Errors
 ///
 /// [`Cause::Denied`] is final. After [`Cause::NotCaughtUp`], ask again.
-pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refusal> {
-    let host = &*of.host;
+pub async fn machine_caller(machine: &Machine, receiver: &str) -> Result<Caller, Refusal> {
+    let host = &*machine.host;
     let caller = |who: Who, sender: &str| {
         let caller = who.calling(host, Permission::Write, receiver).map_err(|_| {
             let message = format!(
@@ -70,14 +71,15 @@ pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refu
         })?;
         Ok(Caller { kind: Kind::Anonymous.into(), ..caller.unwrap_or_default() })
     };
+    // On an open host, a machine without grants of its own needs no confirmation, because there is nothing to revoke.
     let directory = host.directory.current();
-    if let Ok(sender) = name_in(of, &directory)
+    if let Ok(sender) = name_in(machine, &directory)
         && !host.settings.access.required
         && !directory.needs_confirmation(AccessKind::Machine, sender)
     {
         return caller(with_grants(sender, None), sender);
     }
-    decide(of, |directory, sender| caller(machine_as_client(directory, sender), sender)).await?
+    decide(machine, |directory, sender| caller(machine_as_client(directory, sender), sender)).await?
 }
 
 /// A machine as a client, if it may drop `name`; otherwise why not. Only its own grants count, also on an open host.
@@ -85,7 +87,7 @@ pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refu
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn dropper(of: &Machine, name: &str) -> Result<Result<Who, String>, Refusal> {
+pub async fn dropper(machine: &Machine, name: &str) -> Result<Result<Who, String>, Refusal> {
     let check = |directory: &Confirmed, sender: &str| {
         let allows = |grant: Grant<'_>| grant.covers(name) && directory.access.gives(grant, Permission::Drop);
         if directory.access.of_machine(sender).iter().any(|text| allows(Grant::of(text))) {
@@ -96,7 +98,7 @@ pub async fn dropper(of: &Machine, name: &str) -> Result<Result<Who, String>, Re
              name, by `roles` and `grants` in the project's file, or by `telegraft role set` and `grant set --from-machine`"
         ))
     };
-    decide(of, check).await
+    decide(machine, check).await
 }
 
 /// A machine with its grants.
@@ -104,6 +106,7 @@ pub fn machine_as_client(directory: &Confirmed, name: &str) -> Who {
     with_grants(name, Some(directory))
 }
 
+/// A machine as a client. Without a `directory`, it has no grants of its own.
 fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
     let grants = directory.map(|directory| directory.access.of_machine(name)).unwrap_or_default();
     let principal = format!("{PRINCIPAL_PREFIX}{name}");
@@ -122,16 +125,24 @@ fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
 /// # Errors
 ///
 /// If the machine is between two names, by that state.
-pub fn name_in<'s>(of: &Machine, directory: &'s State) -> Result<&'s str, Refusal> {
-    of.record_in(directory).map(|record| &*record.name).ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNNAMED))
+pub fn name_in<'s>(machine: &Machine, directory: &'s State) -> Result<&'s str, Refusal> {
+    machine.record_in(directory).map(|record| &*record.name).ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNNAMED))
 }
 
-/// Decides by a directory that is recent enough, and by the machine's name there. The outer error says why there is no such one.
-async fn decide<T, E>(of: &Machine, by: impl Fn(&Confirmed, &str) -> Result<T, E>) -> Result<Result<T, E>, Refusal> {
-    let confirmations = &of.host.confirmations;
-    let by = |directory: Confirmed| name_in(of, &directory).map(|name| by(&directory, name));
-    if let Some(Ok(Ok(permitted))) = confirmations.lasting().map(&by) {
+/// Runs `check` on a confirmed state of the directory, with the machine's name in that state. The inner result is that
+/// of `check`. The outer error says why nothing can be decided now.
+///
+/// A recent confirmation is enough to permit. A refusal is final for the call, so it is checked again with a new
+/// confirmation: an operator may have just added the missing rule.
+async fn decide<T, E>(
+    machine: &Machine,
+    check: impl Fn(&Confirmed, &str) -> Result<T, E>,
+) -> Result<Result<T, E>, Refusal> {
+    let confirmations = &machine.host.confirmations;
+    let check_in = |directory: Confirmed| name_in(machine, &directory).map(|name| check(&directory, name));
+    if let Some(Ok(Ok(permitted))) = confirmations.lasting().map(&check_in) {
         return Ok(Ok(permitted));
     }
-    by(Box::pin(confirmations.confirm()).await.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?)
+    let newest = Box::pin(confirmations.confirm()).await;
+    check_in(newest.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?)
 }

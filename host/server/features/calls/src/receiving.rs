@@ -12,7 +12,7 @@ use crate::state::{Calls, Outgoing};
 /// Time after which a request gets no further round. The sender then asks again for the other calls.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A reply without results.
+/// A reply without results, which says why. The sender tries again later.
 pub(super) fn unanswered(why: impl Into<String>) -> DeliverReply {
     DeliverReply { why: why.into(), ..DeliverReply::default() }
 }
@@ -33,7 +33,8 @@ pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverReques
     if request.caller.is_some() && machine.hold.stops(Activity::Receiving, &machine.reader.call_totals()) {
         return unanswered("the receiver was restored with other machines, and takes calls when it is released");
     }
-    // This host's directory may not know yet that the new name has other settings. A recall has no epoch, and runs no module.
+    // This host's directory may not know yet that the new name has other settings. A recall has no epoch, and runs no
+    // module.
     if request.epoch > record.epoch || (request.caller.is_some() && !machine.has_settings_since(record.named_at)) {
         return unanswered("the receiver is getting another name");
     }
@@ -42,20 +43,23 @@ pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverReques
     }
     let reply = apply(&machine, &outgoing, request).await;
     if request.epoch == record.epoch && machine.check_epoch(request.epoch).is_err() {
-        // This ends a fence of which the directory knows nothing, as a client's call does.
+        // The machine's log has a higher fence than the directory knows of. Resolving the name, as for a client's call,
+        // repairs that, so that the sender's next attempt can succeed.
         let _ = machines.named_for_calls(&record.name).await;
     }
     reply
 }
 
+/// Proposes the request's calls round by round. The reply has the results of a prefix of them: it ends early when the
+/// time is up, when this host stops leading, or when a call gets no result.
 async fn apply(machine: &Machine, outgoing: &Outgoing, request: &DeliverRequest) -> DeliverReply {
     let mut reply = DeliverReply::default();
-    let begun = Instant::now();
-    let mut rest = request.calls.get(..SHIPMENT_CALLS_MAX).unwrap_or(&request.calls).iter();
-    while !rest.as_slice().is_empty() && begun.elapsed() < TIME_MAX {
-        let commands = rest.clone().map(|delivery| delivery_command(request, delivery));
+    let started_at = Instant::now();
+    let mut remaining = request.calls.get(..SHIPMENT_CALLS_MAX).unwrap_or(&request.calls).iter();
+    while !remaining.as_slice().is_empty() && started_at.elapsed() < TIME_MAX {
+        let commands = remaining.clone().map(|delivery| delivery_command(request, delivery));
         let answers = outgoing.rounds.propose(&machine.group, &machine.writes, commands).await;
-        for (answer, delivery) in answers.into_iter().zip(&mut rest) {
+        for (answer, delivery) in answers.into_iter().zip(&mut remaining) {
             let outcome = match answer {
                 Some(Ok((_, bytes))) => Ok(bytes),
                 Some(Err(Refusal { cause: Cause::Rejected(code), message, mut metadata, .. })) => {

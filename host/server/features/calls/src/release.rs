@@ -1,5 +1,5 @@
-//! The check before a release. Destinations, secrets and grants belong to a machine's name, so a machine that was restored under
-//! another one may lack them, and a call that is refused fails for good.
+//! The check before a release. Destinations, secrets and grants belong to a machine's name, so a machine that was
+//! restored under another one may lack them, and a call that is refused fails for good.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -32,6 +32,7 @@ enum Need {
 }
 
 impl Need {
+    /// `None` for a call that needs no rule, such as one that ends logins.
     fn of(ListedCall { call, destination, .. }: ListedCall) -> Option<Self> {
         Some(match call?.target? {
             Target::Request(request) if request.url == END_URL => return None,
@@ -45,11 +46,11 @@ impl Need {
     }
 
     /// Why the machine would be refused.
-    async fn causes(&self, of: &Named, keys: &KeyFile) -> Result<Vec<String>, Refusal> {
+    async fn causes(&self, machine: &Named, keys: &KeyFile) -> Result<Vec<String>, Refusal> {
         match self {
-            Self::Server(url, secrets) => permits::lacking(of, keys, url, secrets).await,
-            Self::Drop(name) => Ok(permits::dropper(of, name).await?.err().into_iter().collect()),
-            Self::Machine(receiver) => match machine_caller(of, receiver).await {
+            Self::Server(url, secrets) => permits::lacking(machine, keys, url, secrets).await,
+            Self::Drop(name) => Ok(permits::dropper(machine, name).await?.err().into_iter().collect()),
+            Self::Machine(receiver) => match machine_caller(machine, receiver).await {
                 Err(Refusal { cause: Cause::Denied, message, .. }) => Ok(vec![message]),
                 allowed => allowed.map(|_| Vec::new()),
             },
@@ -58,16 +59,16 @@ impl Need {
 }
 
 /// Refuses the release of a held machine whose pending calls are not all allowed.
-pub async fn check(of: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
-    of.until_current(deadline).await?;
-    if !of.call_summary().held {
+pub async fn check(machine: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
+    machine.until_current(deadline).await?;
+    if !machine.call_summary().held {
         return Ok(());
     }
-    if !of.group.until_visible(of.group.applied_ahead(), deadline).await {
+    if !machine.group.until_visible(machine.group.applied_ahead(), deadline).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
     }
-    let name = of.host.machine_name(of.group.id);
-    let causes = causes(of, keys, &name, deadline).await?;
+    let name = machine.host.machine_name(machine.group.id);
+    let causes = causes(machine, keys, &name, deadline).await?;
     if causes.is_empty() {
         return Ok(());
     }
@@ -82,16 +83,16 @@ pub async fn check(of: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), 
 }
 
 /// The first causes for which pending calls would be refused.
-async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
+async fn causes(machine: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
     let mut checked = BTreeSet::new();
     let mut causes = Vec::new();
     let mut after = Some(0);
-    while let Some(last) = after {
-        let turn = of.host.ports.bounds.begin_inspection().await?;
+    while let Some(page_start) = after {
+        let permit = machine.host.ports.bounds.begin_inspection().await?;
         // With a state in the filter, each page would visit all later calls of other states.
         let CallList { calls, next_page_token, .. } =
-            read_blocking(|| of.reader.list_calls(&CallFilter::default(), last, PAGE))?;
-        drop(turn);
+            read_blocking(|| machine.reader.list_calls(&CallFilter::default(), page_start, PAGE))?;
+        drop(permit);
         after = next_page_token.parse().ok();
         for need in calls.into_iter().filter(|listed| listed.state() == CallState::Pending).filter_map(Need::of) {
             if Instant::now() >= deadline {
@@ -102,7 +103,7 @@ async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Re
             if checked.contains(&need) {
                 continue;
             }
-            for cause in need.causes(of, keys).await? {
+            for cause in need.causes(machine, keys).await? {
                 if !causes.contains(&cause) {
                     causes.push(cause);
                 }

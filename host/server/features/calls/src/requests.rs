@@ -1,8 +1,9 @@
-//! What operators do with a machine's calls: they list, retry, cancel and release them. Owns what a list shows to whom.
+//! What operators do with a machine's calls: they list, retry, cancel and release them. A list shows the module's data
+//! only to callers with the permission `sql`.
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{MAIN_NAME, Permission};
+use telegraft_directory::{ClusterFeature, MAIN_NAME, Permission};
 use telegraft_machine::{CallFilter, Exchanges};
 use telegraft_proto::{
     internal::{AmendCalls, AttemptsRequest, CallAttempts, Release, SetHold, command::Body, directory_command},
@@ -13,7 +14,7 @@ use telegraft_proto::{
 };
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
-    levels::check_level,
+    levels::check_feature,
     machines::{Machines, hold::is_held_before, named::Named},
     requester::Requester,
 };
@@ -30,67 +31,80 @@ const DESTINATION_BYTES_MAX: usize = 8 << 10;
 
 /// A page of at most `limit` calls.
 pub async fn list(
-    all: &Calls,
-    of: &Named,
-    by: &Requester<'_>,
-    asked: ListCalls,
+    calls: &Calls,
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ListCalls,
     limit: usize,
 ) -> Result<CallList, Refusal> {
-    let filter = filter(asked.id, asked.state, &asked.destination)?;
-    let after = match &*asked.page_token {
+    let filter = filter(request.id, request.state, &request.destination)?;
+    let after = match &*request.page_token {
         "" => 0,
         token => {
             token.parse().map_err(|_| Refusal::bad_call("`page_token` is not the `next_page_token` of such a list"))?
         }
     };
-    of.check_not_halted()?;
-    let turn = by.host.ports.bounds.begin_inspection().await?;
-    let CallSummary { held, alarms_held, .. } = of.call_summary();
-    let mut list = CallList { held, alarms_held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
-    list.held_before = is_held_before(by.host, &of.reader.call_totals());
-    if asked.with_exchanges {
-        let source = by.host.directory.current().machines.get(&of.group.id).and_then(|record| record.source.clone());
-        let origin = of.origin.clone();
+    machine.check_not_halted()?;
+    let permit = requester.host.ports.bounds.begin_inspection().await?;
+    let CallSummary { held, alarms_held, .. } = machine.call_summary();
+    let mut list =
+        CallList { held, alarms_held, ..read_blocking(|| machine.reader.list_calls(&filter, after, limit))? };
+    list.held_before = is_held_before(requester.host, &machine.reader.call_totals());
+    if request.with_exchanges {
+        let source =
+            requester.host.directory.current().machines.get(&machine.group.id).and_then(|record| record.source.clone());
+        let origin = machine.origin.clone();
         let source = source.unwrap_or_default().origin;
-        let ledger = read_blocking(|| of.reader.ledger(held.then(|| by.host.origin_number(of.group.id))))?;
+        let ledger =
+            read_blocking(|| machine.reader.ledger(held.then(|| requester.host.origin_number(machine.group.id))))?;
         list.exchanges = Exchanges { origin, source, ledger }.encode().into();
     }
-    drop(turn);
-    list.lacks_attempts = add_attempts(all, of, &mut list.calls).await.is_none();
-    if !by.who.may(by.host, Permission::Sql, &asked.machine) {
+    drop(permit);
+    list.lacks_attempts = add_attempts(calls, machine, &mut list.calls).await.is_none();
+    if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
         list.calls.iter_mut().for_each(remove_data);
     }
     Ok(list)
 }
 
-/// Adds what the leader has tried with the pending calls. `None` if it does not answer.
-async fn add_attempts(all: &Calls, of: &Named, calls: &mut [ListedCall]) -> Option<()> {
-    let id_of =
-        |listed: &ListedCall| listed.call.as_ref().filter(|_| listed.state() == CallState::Pending).map(|call| call.id);
-    let ids: Vec<u64> = calls.iter().filter_map(id_of).collect();
-    let told = match of.group.leader() {
-        leader if ids.is_empty() || leader == of.host.id() => all.attempts(of.group.id, &ids),
-        leader => Call::to(&of.host, leader).attempts(AttemptsRequest { group: of.group.id, ids }).await.ok()?,
+/// Adds what the leader has tried with the pending calls. `None` if the leader does not answer.
+async fn add_attempts(calls: &Calls, machine: &Named, page: &mut [ListedCall]) -> Option<()> {
+    let pending_id = |listed: &ListedCall| match &listed.call {
+        Some(call) if listed.state() == CallState::Pending => Some(call.id),
+        _ => None,
     };
-    for CallAttempts { id, failures, failure, due_us, in_flight } in told.calls {
-        if let Some(listed) = calls.iter_mut().find(|listed| id_of(listed) == Some(id)) {
-            (listed.failures, listed.failure, listed.due_us, listed.in_flight) = (failures, failure, due_us, in_flight);
+    let ids: Vec<u64> = page.iter().filter_map(pending_id).collect();
+    let group = machine.group.id;
+    let reply = match machine.group.leader() {
+        leader if ids.is_empty() || leader == machine.host.id() => calls.attempts(group, &ids),
+        leader => Call::to(&machine.host, leader).attempts(AttemptsRequest { group, ids }).await.ok()?,
+    };
+    for CallAttempts { id, failures, failure, due_us, in_flight } in reply.calls {
+        if let Some(listed) = page.iter_mut().find(|listed| pending_id(listed) == Some(id)) {
+            listed.failures = failures;
+            listed.failure = failure;
+            listed.due_us = due_us;
+            listed.in_flight = in_flight;
         }
     }
     Some(())
 }
 
-/// Removes what is the module's data.
+/// Removes the module's data from a listed call, for a caller that may not read the machine's rows.
 fn remove_data(listed: &mut ListedCall) {
     if let Some(call) = &mut listed.call {
-        (call.value, call.body) = (Bytes::new(), Bytes::new());
+        call.value = Bytes::new();
+        call.body = Bytes::new();
         if let Some(Target::Request(request)) = &mut call.target {
             request.url.truncate(request.url.find(['?', '#']).unwrap_or(request.url.len()));
             request.headers.iter_mut().for_each(|header| header.value.clear());
         }
     }
     match listed.result.as_mut().and_then(|result| result.outcome.as_mut()) {
-        Some(Outcome::Response(response)) => (response.headers, response.body) = (Vec::new(), Bytes::new()),
+        Some(Outcome::Response(response)) => {
+            response.headers = Vec::new();
+            response.body = Bytes::new();
+        }
         Some(Outcome::Reply(reply)) => reply.clear(),
         Some(Outcome::Failure(error)) => error.message.clear(),
         None => {}
@@ -100,12 +114,12 @@ fn remove_data(listed: &mut ListedCall) {
 /// Retries or cancels calls.
 pub async fn amend(
     machines: &Machines,
-    of: &Named,
-    by: &Requester<'_>,
-    asked: ChangeCalls,
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ChangeCalls,
     cancel: bool,
 ) -> Result<ChangedCalls, Refusal> {
-    let CallFilter { id, state, destination } = filter(asked.id, asked.state, &asked.destination)?;
+    let CallFilter { id, state, destination } = filter(request.id, request.state, &request.destination)?;
     let mut detail = match (id, state) {
         (1.., _) => format!("the call {id}"),
         (0, CallState::Unspecified) => {
@@ -119,41 +133,58 @@ pub async fn amend(
         detail = format!("{detail} of {destination}");
     }
     let body = Body::AmendCalls(AmendCalls { id, state: state.into(), destination, cancel });
-    change(machines, of, by, (if cancel { "call.cancel" } else { "call.retry" }, &asked.machine, &detail), body).await
+    let action = if cancel { "call.cancel" } else { "call.retry" };
+    change(machines, machine, requester, AuditRecord { action, machine: &request.machine, detail: &detail }, body).await
 }
 
-/// Ends the hold of a machine, and with that of `main` the hold of new machines.
+/// Ends the hold of a machine, which the request has called `name`. Releasing `main` also ends the hold of new
+/// machines.
 pub async fn release(
-    (machines, all): (&Machines, &Calls),
-    of: &Named,
-    by: &Requester<'_>,
-    machine: &str,
+    machines: &Machines,
+    calls: &Calls,
+    machine: &Named,
+    requester: &Requester<'_>,
+    name: &str,
 ) -> Result<ChangedCalls, Refusal> {
-    of.check_not_halted()?;
-    Box::pin(crate::release::check(of, &all.keys, by.deadline())).await?;
-    let detail = format!("for the origin {}", of.origin);
-    let changed = change(machines, of, by, ("call.release", machine, &detail), Body::Release(Release {})).await?;
-    let directory = by.host.directory.current();
-    if directory.holds_new_machines && directory.machine(MAIN_NAME).is_some_and(|main| main.group == of.group.id) {
-        by.change_directory(directory_command::Body::SetHold(SetHold::default())).await.map_err(Refusal::in_doubt)?;
+    machine.check_not_halted()?;
+    Box::pin(crate::release::check(machine, &calls.keys, requester.deadline())).await?;
+    let detail = format!("for the origin {}", machine.origin);
+    let audit = AuditRecord { action: "call.release", machine: name, detail: &detail };
+    let changed = change(machines, machine, requester, audit, Body::Release(Release {})).await?;
+    let directory = requester.host.directory.current();
+    let is_main = directory.machine(MAIN_NAME).is_some_and(|main| main.group == machine.group.id);
+    if directory.holds_new_machines && is_main {
+        let end_hold = directory_command::Body::SetHold(SetHold::default());
+        requester.change_directory(end_hold).await.map_err(Refusal::in_doubt)?;
     }
     Ok(changed)
 }
 
+/// What the audit log says of a change of calls.
+struct AuditRecord<'a> {
+    action: &'static str,
+    machine: &'a str,
+    detail: &'a str,
+}
+
+/// Submits a change of calls to the machine's log, and records it in the audit log.
 async fn change(
     machines: &Machines,
-    of: &Named,
-    by: &Requester<'_>,
-    (action, machine, detail): (&'static str, &str, &str),
+    machine: &Named,
+    requester: &Requester<'_>,
+    audit: AuditRecord<'_>,
     body: Body,
 ) -> Result<ChangedCalls, Refusal> {
-    of.check_not_halted()?;
-    check_level(machines.current_directory(by.deadline()).await?.level, "a change of calls")?;
-    let (index, reply) = by.audited(action, machine, detail, of.change(body, by.deadline())).await?;
+    machine.check_not_halted()?;
+    let level = machines.current_directory(requester.deadline()).await?.level;
+    check_feature(ClusterFeature::Calls, level, "a change of calls")?;
+    let submitted = machine.change(body, requester.deadline());
+    let (index, reply) = requester.audited(audit.action, audit.machine, audit.detail, submitted).await?;
     let changed = ChangedCalls::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     Ok(ChangedCalls { index, ..changed })
 }
 
+/// Checks which calls a request selects. An `id` of 0, an unspecified state and an empty destination each match all.
 fn filter(id: u64, state: i32, destination: &str) -> Result<CallFilter, Refusal> {
     let state = CallState::try_from(state).map_err(|e| Refusal::bad_call("`state` cannot be read").caused_by(e))?;
     // A URL is not reduced to its server: a change would then concern more calls than were meant.

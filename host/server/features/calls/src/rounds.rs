@@ -1,5 +1,5 @@
-//! [`Rounds`]: the bound on a machine's deliveries and results that are proposed and not yet applied. It holds for all senders
-//! together, so a client's write never waits behind more than these, whatever machines do to each other.
+//! [`Rounds`]: the bound on a machine's deliveries and results that are proposed and not yet applied. It holds for all
+//! senders together, so a client's write never waits behind more than these, whatever machines do to each other.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -13,15 +13,16 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of such entries.
 const ENTRIES_MAX: u32 = 256;
-/// Time for applying them above which there are fewer, in microseconds.
+/// How long applying one round should take at most, in microseconds. Slow entries get smaller rounds.
 const TIME_MAX_US: u64 = 50_000;
 /// The weight before anything is measured.
 const FIRST_WEIGHT: u32 = 32;
 
-/// Gives turns to those who have entries of calls for one machine, in the order in which they ask.
+/// Admits a machine's entries of calls in *rounds*: batches that are proposed together. Senders are served in the order
+/// in which they ask.
 pub struct Rounds {
     room: Semaphore,
-    /// For how many entries one counts, by the time that the newest ones have taken.
+    /// How many of the [`ENTRIES_MAX`] permits one entry takes. It follows the time for applying the newest entries.
     weight: AtomicU32,
 }
 
@@ -32,8 +33,8 @@ impl Default for Rounds {
 }
 
 impl Rounds {
-    /// Proposes the first commands in their order, at least one and as many as fit into a round, if this host leads. Returns their
-    /// answers.
+    /// Proposes the first commands in their order, at least one and as many as fit into a round. Returns their answers.
+    /// An answer is `None` if this host does not lead.
     pub async fn propose(
         &self,
         group: &GroupState,
@@ -42,25 +43,26 @@ impl Rounds {
     ) -> Vec<Option<Result<(Index, Bytes), Refusal>>> {
         let weight = self.weight.load(Relaxed);
         let count = u32::try_from(commands.len()).unwrap_or(u32::MAX).min(ENTRIES_MAX / weight);
-        let Ok(_turn) = self.room.acquire_many(count * weight).await else { return vec![None] };
+        let Ok(_permits) = self.room.acquire_many(count * weight).await else { return vec![None] };
         let before_us = group.positions.apply_us.get();
         let deadline = writes.deadline(None);
         let answers =
             join_all(commands.take(count as usize).map(|command| writes.submit_here(command, deadline))).await;
         // The rounds of other senders were applied in the same time.
-        let together = (u64::from(ENTRIES_MAX) - self.room.available_permits() as u64) / u64::from(weight);
+        let concurrent_entries = (u64::from(ENTRIES_MAX) - self.room.available_permits() as u64) / u64::from(weight);
         let time_us = group.positions.apply_us.get().saturating_sub(before_us);
         if time_us > 0 {
-            self.weight.store(weight_of(time_us / together.max(1), weight), Relaxed);
+            self.weight.store(weight_of(time_us / concurrent_entries.max(1), weight), Relaxed);
         }
         answers
     }
 }
 
-/// The weight of entries that take so long each. Rounds shrink at once, but grow by steps, because repetitions take no time.
-fn weight_of(each_us: u64, before: u32) -> u32 {
+/// The weight of entries that take `each_us` each. It rises at once, but falls to no less than a quarter of the
+/// `previous` one: repeated deliveries take almost no time, and must not make the next round huge.
+fn weight_of(each_us: u64, previous: u32) -> u32 {
     let weight = each_us.saturating_mul(ENTRIES_MAX.into()).div_ceil(TIME_MAX_US);
-    u32::try_from(weight).unwrap_or(u32::MAX).clamp(before.div_ceil(4), ENTRIES_MAX)
+    u32::try_from(weight).unwrap_or(u32::MAX).clamp(previous.div_ceil(4), ENTRIES_MAX)
 }
 
 #[cfg(test)]

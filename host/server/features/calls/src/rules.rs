@@ -1,5 +1,5 @@
-//! What operators do with destinations and secrets. Owns that a secret's value is encrypted before it reaches a log, and that no
-//! reply or refusal has it.
+//! What operators do with destinations and secrets. A secret's value is encrypted before it reaches a log, and no reply
+//! or refusal contains it.
 
 use std::sync::Arc;
 
@@ -15,87 +15,90 @@ use telegraft_server_outside::{
     destinations,
     forms::{self, LISTED_MAX},
     keys::{KeyFile, Keys, lacks_key},
-    redaction::{SECRET_BYTES, check_secret},
+    redaction::{SECRET_BYTES_MAX, check_secret},
 };
 
 /// Maximum time for which routes accept a secret's former value.
 const OVERLAP_DAYS_MAX: u64 = 30;
 
 /// Allows a destination, or replaces its networks.
-pub async fn allow(by: &Requester<'_>, asked: Destination) -> Result<Destination, Refusal> {
-    let name = destinations::normal(&asked.pattern).map_err(Refusal::bad_call)?;
-    let networks = forms::networks(&asked.networks)?;
-    let rule = Rule { machines: asked.machines, name, networks, ..Rule::default() };
-    by.change_rules(putting(RuleKind::Destination, &rule)).await?;
+pub async fn allow(requester: &Requester<'_>, request: Destination) -> Result<Destination, Refusal> {
+    let name = destinations::normal(&request.pattern).map_err(Refusal::bad_call)?;
+    let networks = forms::networks(&request.networks)?;
+    let rule = Rule { machines: request.machines, name, networks, ..Rule::default() };
+    requester.change_rules(putting(RuleKind::Destination, &rule)).await?;
     Ok(destination(&rule))
 }
 
 /// Removes a destination. Returns its pattern in the normal form.
-pub async fn disallow(by: &Requester<'_>, machines: String, pattern: &str) -> Result<String, Refusal> {
+pub async fn disallow(requester: &Requester<'_>, machines: String, pattern: &str) -> Result<String, Refusal> {
     let name = destinations::normal(pattern).map_err(Refusal::bad_call)?;
-    by.change_rules(removing(RuleKind::Destination, machines, name.clone())).await.map(|_| name)
+    requester.change_rules(removing(RuleKind::Destination, machines, name.clone())).await.map(|_| name)
 }
 
 /// The rules of one kind that a caller sees: all, or those that apply to a machine or to all machines of a prefix.
 pub async fn list<T>(
-    all: &Machines,
-    by: &Requester<'_>,
-    (kind, machines): (RuleKind, &str),
-    shown: fn(&Rule) -> T,
+    machines: &Machines,
+    requester: &Requester<'_>,
+    kind: RuleKind,
+    selector: &str,
+    to_message: fn(&Rule) -> T,
 ) -> Result<Vec<T>, Refusal> {
-    let directory = all.current_directory(by.deadline()).await?;
-    let machines = Some(machines).filter(|machines| !machines.is_empty());
-    machines.map(telegraft_directory::check_machines).transpose().map_err(Refusal::bad_call)?;
-    Ok(directory.rules_for_operators(kind, machines).into_iter().map(shown).collect())
+    let directory = machines.current_directory(requester.deadline()).await?;
+    let selector = if selector.is_empty() { None } else { Some(selector) };
+    selector.map(telegraft_directory::check_machines).transpose().map_err(Refusal::bad_call)?;
+    Ok(directory.rules_for_operators(kind, selector).into_iter().map(to_message).collect())
 }
 
-/// Sets a secret, or replaces it.
+/// Sets a secret, or replaces it. A replacement that gives no scheme or no destinations keeps the existing ones.
 pub async fn set_secret(
-    all: &Machines,
+    cluster: &Machines,
     keys: &Arc<KeyFile>,
-    by: &Requester<'_>,
-    asked: NewSecret,
+    requester: &Requester<'_>,
+    request: NewSecret,
 ) -> Result<Secret, Refusal> {
-    let NewSecret { machines, name, value, destinations, scheme, for_routes, overlap_s } = asked;
+    let NewSecret { machines, name, value, destinations, scheme, for_routes, overlap_s } = request;
     check_secret(&value).map_err(Refusal::bad_call)?;
     let mut destinations = forms::secret_destinations(&destinations)?;
-    let directory = all.current_directory(by.deadline()).await?;
+    let directory = cluster.current_directory(requester.deadline()).await?;
     let secrets = directory.rules_for_operators(RuleKind::Secret, None);
-    let known = secrets.into_iter().find(|one| one.machines == machines && one.name == name);
+    let existing = secrets.into_iter().find(|candidate| candidate.machines == machines && candidate.name == name);
+    // If the new record takes anything from the existing one, the directory must refuse it after a concurrent change.
     let mut replaces = None;
-    let asked = |v1::SecretScheme { basic, token_url, client_id, parameters }| SecretScheme {
+    let to_internal = |v1::SecretScheme { basic, token_url, client_id, parameters }| SecretScheme {
         basic,
         token_url,
         client_id,
         parameters,
     };
-    let scheme = scheme.map(asked).or_else(|| known?.scheme.clone());
+    let scheme = scheme.map(to_internal).or_else(|| existing?.scheme.clone());
     if let Some(scheme) = &scheme {
         check_scheme(scheme, &value).map_err(Refusal::bad_call)?;
-        by.require_feature(ClusterFeature::SecretSchemes, "secrets for Basic authentication and OAuth").await?;
+        requester.require_feature(ClusterFeature::SecretSchemes, "secrets for Basic authentication and OAuth").await?;
     }
-    if destinations.is_empty() && (known.is_some() || !for_routes) {
+    if destinations.is_empty() && (existing.is_some() || !for_routes) {
         let message =
             "a new secret needs at least one destination (--destination), unless it checks signatures (--for-routes)";
-        let known = known.ok_or_else(|| Refusal::bad_call(message))?;
-        (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
+        let existing = existing.ok_or_else(|| Refusal::bad_call(message))?;
+        destinations = existing.destinations.clone();
+        replaces = Some(existing.encrypted.clone());
     }
-    let rule = Rule { machines, name, destinations, scheme, set_us: by.host.clock.now_us(), ..Rule::default() };
+    let rule = Rule { machines, name, destinations, scheme, set_us: requester.host.clock.now_us(), ..Rule::default() };
     let keys = keys.fresh().await?;
     let mut rule = keys.seal(rule, &value)?;
     if overlap_s > 0 {
-        by.require_feature(ClusterFeature::WebhookSenders, "overlaps of secrets").await?;
+        requester.require_feature(ClusterFeature::WebhookSenders, "overlaps of secrets").await?;
         // A machine's first secret of its own follows that of its prefix.
         let covering = directory.rules_for_operators(RuleKind::Secret, Some(&rule.machines));
-        let before = covering.into_iter().rfind(|one| one.name == rule.name);
-        rule = overlapping(&keys, rule, &value, before, overlap_s)?;
-        replaces = known.map(|known| known.encrypted.clone());
+        let previous = covering.into_iter().rfind(|candidate| candidate.name == rule.name);
+        rule = overlapping(&keys, rule, &value, previous, overlap_s)?;
+        replaces = existing.map(|existing| existing.encrypted.clone());
     }
-    by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
+    requester.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
     Ok(secret(&rule))
 }
 
-/// Lets a `new` secret, which has this `value`, keep the value from `before`.
+/// Gives a `new` secret, which has this `value`, the value of the secret `before` as its former value, for `overlap_s`.
 fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overlap_s: u64) -> Result<Rule, Refusal> {
     if overlap_s > OVERLAP_DAYS_MAX * 24 * 3_600 {
         return Err(Refusal::bad_call(format!("an overlap lasts at most {OVERLAP_DAYS_MAX} days")));
@@ -103,55 +106,69 @@ fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overl
     let before =
         before.ok_or_else(|| Refusal::bad_call("these machines have no such secret yet, so nothing can overlap"))?;
     let present = keys.decrypt(before).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(before)))?;
-    // A repeated command must not end the overlap that it has begun.
-    let running = keys.decrypt_old(before).filter(|_| present == value && new.set_us < before.old_expires_us);
-    if present == value && running.is_none() {
+    let old = if present != value {
+        present
+    } else if new.set_us < before.old_expires_us
+        && let Some(former) = keys.decrypt_old(before)
+    {
+        // The command is repeated, and must not end the overlap that it has begun.
+        former
+    } else {
         return Err(Refusal::bad_call(
             "the secret already has this value, and any former one has ended: to accept both, first set the former one again",
         ));
-    }
-    let old = running.unwrap_or(present);
+    };
     let old_expires_us = new.set_us + overlap_s * 1_000_000;
     keys.with_old(Rule { old_expires_us, ..new }, Some(&old))
         .ok_or_else(|| Refusal::defect("the system has no random numbers"))
 }
 
+/// Checks a secret's scheme, which is either Basic authentication or a complete OAuth client. The error is for
+/// operators.
 fn check_scheme(
     SecretScheme { basic, token_url, client_id, parameters }: &SecretScheme,
     value: &str,
 ) -> Result<(), String> {
     let is_pair = |pair: &String| pair.split_once('=').is_some_and(|(name, _)| !name.is_empty());
-    let bytes = token_url.len() + client_id.len() + parameters.iter().map(String::len).sum::<usize>();
-    let why = match basic {
-        true if bytes > 0 => "a secret is for Basic authentication or for OAuth, not for both",
-        true if !value.contains(':') => {
-            "a secret for Basic authentication is USER:PASSWORD, or KEY: if the key is the user"
+    let oauth_bytes = token_url.len() + client_id.len() + parameters.iter().map(String::len).sum::<usize>();
+    if *basic {
+        if oauth_bytes > 0 {
+            return Err("a secret is for Basic authentication or for OAuth, not for both".to_owned());
         }
-        true => return Ok(()),
-        false if KeysRoute::of(token_url).is_none() => {
-            "the token URL must be an https URL without a password (http only on loopback)"
+        if !value.contains(':') {
+            return Err("a secret for Basic authentication is USER:PASSWORD, or KEY: if the key is the user".to_owned());
         }
-        false if client_id.is_empty() => "an OAuth client needs its id",
-        false if !parameters.iter().all(is_pair) => "a parameter of the request for a token is NAME=VALUE",
-        false if parameters.len() > LISTED_MAX || bytes > SECRET_BYTES.1 => {
-            return Err(format!(
-                "an OAuth client has at most {LISTED_MAX} parameters, and {} bytes in all",
-                SECRET_BYTES.1
-            ));
-        }
-        false => return Ok(()),
-    };
-    Err(why.to_owned())
+        return Ok(());
+    }
+    if KeysRoute::of(token_url).is_none() {
+        return Err("the token URL must be an https URL without a password (http only on loopback)".to_owned());
+    }
+    if client_id.is_empty() {
+        return Err("an OAuth client needs its id".to_owned());
+    }
+    if !parameters.iter().all(is_pair) {
+        return Err("a parameter of the request for a token is NAME=VALUE".to_owned());
+    }
+    if parameters.len() > LISTED_MAX || oauth_bytes > SECRET_BYTES_MAX {
+        return Err(format!(
+            "an OAuth client has at most {LISTED_MAX} parameters, and {SECRET_BYTES_MAX} bytes in all"
+        ));
+    }
+    Ok(())
 }
 
 /// Removes a secret.
-pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -> Result<(), Refusal> {
-    by.change_rules(removing(RuleKind::Secret, machines, name)).await.map(drop)
+pub async fn remove_secret(requester: &Requester<'_>, machines: String, name: String) -> Result<(), Refusal> {
+    requester.change_rules(removing(RuleKind::Secret, machines, name)).await.map(drop)
 }
 
 /// Encrypts all secrets with this host's first key. Returns those that had another one.
-pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
-    let directory = all.current_directory(by.deadline()).await?;
+pub async fn reencrypt(
+    machines: &Machines,
+    keys: &Arc<KeyFile>,
+    requester: &Requester<'_>,
+) -> Result<Vec<Secret>, Refusal> {
+    let directory = machines.current_directory(requester.deadline()).await?;
     let keys = keys.fresh().await?;
     let mut changed = Vec::new();
     let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);
@@ -159,7 +176,8 @@ pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) 
     for old in secrets {
         let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
         let new = keys.seal(old.clone(), &value)?;
-        by.change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })
+        requester
+            .change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })
             .await?;
         changed.push(secret(&new));
     }

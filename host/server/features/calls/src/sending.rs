@@ -1,5 +1,5 @@
-//! The task of a machine that has made calls. While this host leads, it carries out what the machine's [`Sender`] decides. Without
-//! pending calls it has no timer, and reads nothing.
+//! The task of a machine that has made calls. While this host leads, it carries out what the machine's [`Sender`]
+//! decides. Without pending calls it has no timer, and reads nothing.
 
 use std::{
     collections::VecDeque,
@@ -62,7 +62,6 @@ pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
                 calls: calls.clone(),
                 machine: machine.clone(),
                 outgoing,
-
                 leaders: Leaders::default(),
             };
             let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
@@ -77,9 +76,10 @@ pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
 
 /// How a task of the sender has ended.
 enum Done {
-    /// With the memory of a large response.
+    /// An attempt of the HTTP call with this id, and the memory of its response if that is large.
     Attempted(u64, Attempt, Option<Share>),
     Shipped(Shipment, Shipped),
+    /// A proposal of results. These entries are not known to be applied.
     Proposed(Vec<EndCalls>),
 }
 
@@ -92,7 +92,7 @@ impl Responses {
         self.0.extend(memory);
     }
 
-    /// Returns all memory that results of so many bytes do not need.
+    /// Frees the oldest shares, as long as the remaining ones cover `bytes`.
     fn keep(&mut self, bytes: u64) {
         let mut held: u64 = self.0.iter().map(Share::amount).sum();
         while let Some(oldest) = self.0.pop_front_if(|oldest| held - oldest.amount() >= bytes) {
@@ -107,37 +107,44 @@ struct Sending {
     calls: Arc<Calls>,
     machine: Arc<Machine>,
     outgoing: Arc<Outgoing>,
-
     leaders: Leaders,
 }
 
 impl Sending {
+    /// Waits until this host leads, sends calls until the leadership changes, and begins again.
     async fn run(self) {
         let mut leadership = self.machine.group.watch_leadership();
         loop {
             self.machine.reader.listen_to_calls(None);
             *self.outgoing.sender.lock() = None;
-            let Ok(led) = leadership.wait_for(|now| now.role == Role::Leader).await.map(|now| *now) else { return };
+            let Ok(own_leadership) = leadership.wait_for(|now| now.role == Role::Leader).await.map(|now| *now) else {
+                return;
+            };
             // Nothing that was found out in one term is proposed in another.
             tokio::select! {
                 biased;
-                _ = leadership.wait_for(|now| *now != led) => {}
-                never = Box::pin(self.lead(led.term)) => match never {},
+                _ = leadership.wait_for(|now| *now != own_leadership) => {}
+                never = Box::pin(self.lead(own_leadership.term)) => match never {},
             }
         }
     }
 
+    /// Sends calls for as long as this host leads in `term`. The sender is loaded only when there is something to send,
+    /// and is loaded again whenever the machine's calls are replaced.
     async fn lead(&self, term: Term) -> Infallible {
+        // The first index whose calls no earlier leader or sender can have attempted.
         let mut own_from = None;
         loop {
-            let (tell, mut changes) = mpsc::unbounded_channel();
-            let mut told = self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
+            let (change_sender, mut changes) = mpsc::unbounded_channel();
+            let mut last_change_index =
+                self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(change_sender.send(changes)))));
             while matches!(self.machine.call_summary(), CallSummary { pending: 0, .. } | CallSummary { held: true, .. })
             {
-                told = changes.recv().await.and_then(|changes| Some(changes.last()?.0)).unwrap_or(told);
+                last_change_index =
+                    changes.recv().await.and_then(|changes| Some(changes.last()?.0)).unwrap_or(last_change_index);
             }
             let from = *own_from.get_or_insert_with(|| block_in_place(|| first_of_term(&*self.machine.log, term)));
-            match self.load(told, from).await {
+            match self.load(last_change_index, from).await {
                 Ok(sender) => {
                     *self.outgoing.sender.lock() = Some(Box::new(sender));
                     own_from = Some(self.send(changes).await + 1);
@@ -150,11 +157,15 @@ impl Sending {
         }
     }
 
-    /// Reads the pending calls, in a state that has the entry `told` and those of earlier leaders.
-    async fn load(&self, told: Index, own_from: Index) -> Result<Sender, Refusal> {
+    /// Reads the pending calls, in a state that has the entry at `last_change_index` and all entries of earlier
+    /// leaders.
+    async fn load(&self, last_change_index: Index, own_from: Index) -> Result<Sender, Refusal> {
         self.machine.until_current(self.machine.writes.deadline(None)).await?;
         let now_us = self.machine.host.clock.now_us();
-        self.read(told.max(self.machine.group.applied_ahead()), move |reader| reader.sender(own_from, now_us)).await
+        self.read(last_change_index.max(self.machine.group.applied_ahead()), move |reader| {
+            reader.sender(own_from, now_us)
+        })
+        .await
     }
 
     /// Reads the machine in a state that has the entry `needed`, on a thread that may block.
@@ -164,7 +175,7 @@ impl Sending {
         read: impl FnOnce(&MachineReader) -> Result<T, MachineFault> + Send + 'static,
     ) -> Result<T, Refusal> {
         let Machine { group, writes, reader, .. } = &*self.machine;
-        // Asking has the machine commit, even if the entry is visible.
+        // Checked first, because `until_visible` makes the machine commit even if the entry is already visible.
         if group.applied_index() < needed && !group.until_visible(needed, writes.deadline(None)).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
         }
@@ -183,10 +194,10 @@ impl Sending {
     async fn send(&self, mut changes: Changes) -> Index {
         let host = &self.machine.host;
         let outgoing = &self.outgoing;
-        let mut work = FuturesUnordered::new();
+        let mut running_tasks = FuturesUnordered::new();
         let mut clock_set = host.clock.when_set();
-        let mut told = Vec::new();
-        let mut done = None;
+        let mut received_changes = Vec::new();
+        let mut finished_task = None;
         let mut responses = Responses::default();
         outgoing.queued.lock().clear();
         loop {
@@ -195,7 +206,9 @@ impl Sending {
             let next_us = {
                 let mut sender = outgoing.sender.lock();
                 let Some(sender) = sender.as_mut() else { return self.machine.group.applied_ahead() };
-                for (index, change) in told.drain(..).chain(std::iter::from_fn(|| changes.try_recv().ok()).flatten()) {
+                for (index, change) in
+                    received_changes.drain(..).chain(std::iter::from_fn(|| changes.try_recv().ok()).flatten())
+                {
                     let visits_all_calls = matches!(change, CallChange::Hurried(0, _));
                     let observe = || sender.observe(index, change, now_us);
                     let continues = if visits_all_calls { block_in_place(observe) } else { observe() };
@@ -203,13 +216,13 @@ impl Sending {
                         return index;
                     }
                 }
-                match done.take() {
+                match finished_task.take() {
                     Some(Done::Attempted(id, attempt, memory)) => {
                         sender.attempted(id, attempt, now_us);
                         responses.add(memory);
                     }
                     Some(Done::Shipped(shipment, shipped)) => sender.shipped(&shipment, shipped, now_us),
-                    Some(Done::Proposed(left)) => sender.proposed(left, now_us),
+                    Some(Done::Proposed(unapplied)) => sender.proposed(unapplied, now_us),
                     None => {}
                 }
                 responses.keep(sender.result_bytes());
@@ -217,19 +230,20 @@ impl Sending {
                     sender.forget_bodies();
                 }
                 sender.pause(is_paused);
-                work.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
+                running_tasks.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
                 sender.next_us()
             };
             let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
-            let look = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
+            // Nothing announces the end of a pause, so a paused sender with pending calls polls.
+            let poll_after = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
             let timer = wait
                 .into_iter()
-                .chain(look)
+                .chain(poll_after)
                 .min()
                 .map(async |time| if time.is_zero() { yield_now().await } else { sleep(time).await });
             tokio::select! {
-                Some(more) = changes.recv() => told = more,
-                Some(ended) = work.next() => done = Some(ended),
+                Some(more) = changes.recv() => received_changes = more,
+                Some(outcome) = running_tasks.next() => finished_task = Some(outcome),
                 Some(()) = OptionFuture::from(timer) => {}
                 // Timers do not follow the clock when it is set.
                 _ = clock_set.changed(), if wait.is_some() => {}
@@ -252,19 +266,20 @@ impl Sending {
         match task {
             Task::Request(slot, destination) => {
                 let id = slot.id;
-                let turn = self.turn(slot.id, &destination).await;
-                let attempted = Box::pin(self.request(slot, turn)).await;
+                let permit = self.turn(slot.id, &destination).await;
+                let attempted = Box::pin(self.request(slot, permit)).await;
                 let (attempt, memory) = attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.told()), None));
                 Done::Attempted(id, attempt, memory)
             }
             Task::Ship(mut shipment) => {
                 let shipped = Box::pin(self.ship(&mut shipment)).await;
                 let shipped = shipped.unwrap_or_else(|refusal| Shipped::Postponed(refusal.told()));
-                let before = shipment.slots.first().and_then(|slot| self.outgoing.attempts(&[slot.id]).calls.pop());
+                let earlier_attempts =
+                    shipment.slots.first().and_then(|slot| self.outgoing.attempts(&[slot.id]).calls.pop());
                 failures::shipped(
                     self.machine.group.logger(),
                     &shipment,
-                    before.map_or(0, |lane| lane.failures),
+                    earlier_attempts.map_or(0, |lane| lane.failures),
                     &shipped,
                 );
                 Done::Shipped(shipment, shipped)
@@ -273,33 +288,38 @@ impl Sending {
         }
     }
 
+    /// Waits until the host may send the call with this id. Meanwhile lists show the call as queued.
     async fn turn(&self, id: u64, destination: &str) -> Turn {
         let bytes = self.outgoing.sender.lock().as_ref().map_or(0, |sender| sender.body_bytes(id));
         self.outgoing.queued.lock().insert(id);
-        let turn = self
+        let permit = self
             .calls
             .http
             .turn(self.machine.host.machine_name(self.machine.group.id).into(), destination, bytes)
             .await;
         self.outgoing.queued.lock().remove(&id);
-        turn
+        permit
     }
 
-    async fn request(&self, slot: Slot, turn: Turn) -> Result<(Attempt, Option<Share>), Refusal> {
+    /// Makes one attempt of an HTTP call. Also returns the memory of a large response.
+    async fn request(&self, slot: Slot, permit: Turn) -> Result<(Attempt, Option<Share>), Refusal> {
         let Machine { host, group, .. } = &*self.machine;
         let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
         // It may have been canceled while it waited for its turn.
         let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
-        let Some((before, call)) = call else { return Ok((Attempt::Postponed("the call is gone".to_owned()), None)) };
+        let Some((earlier_attempts, call)) = call else {
+            return Ok((Attempt::Postponed("the call is gone".to_owned()), None));
+        };
         let (attempt, memory) = if logins::is_ending(&call) {
             (Box::pin(logins::end(&self.machines, &self.machine, &call.body)).await, None)
         } else {
-            http::attempt(&self.machine, &self.calls, &call, turn).await
+            http::attempt(&self.machine, &self.calls, &call, permit).await
         };
-        failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
+        failures::attempted(group.logger(), &call, &earlier_attempts, &attempt, host.clock.now_us());
         Ok((attempt, memory))
     }
 
+    /// Takes one step with a shipment, after reading the calls that it lacks.
     async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
         shipment.slots = self.filled(shipment.slots.clone()).await?;
         if self.machine.host.directory.current().supports(ClusterFeature::CallPeers) {
@@ -309,7 +329,7 @@ impl Sending {
         if shipment.is_drop {
             return Box::pin(dropping::step(machines, &self.machine, shipment)).await;
         }
-        ship((&machines, &self.calls), &self.machine, &self.leaders, shipment).await
+        ship(&machines, &self.calls, &self.machine, &self.leaders, shipment).await
     }
 
     /// Reads the calls that the sender does not have at hand.
@@ -328,7 +348,7 @@ impl Sending {
             let commands =
                 entries.iter().map(|end| Command { body: Some(Body::EndCalls(end.clone())), ..Command::default() });
             let answers = self.outgoing.rounds.propose(group, writes, commands).await;
-            // Each line costs a read, so a round has at most one.
+            // Logging a failed handler costs a read, so only the first one of a round is logged.
             let failed = entries.iter().zip(&answers).find_map(|(entry, answer)| match answer {
                 Some(Err(Refusal { cause: Cause::Rejected(_), metadata, .. })) => {
                     Some((entry, metadata.get(INDEX_KEY)?.parse().ok()?))
@@ -338,7 +358,7 @@ impl Sending {
             if let Some((entry, index)) = failed {
                 self.tell_unhandled(entry, index).await;
             }
-            // The machine keeps a result whose handler has failed.
+            // A rejected entry counts as applied: the machine keeps a result whose handler has failed, and retries it.
             let applied = answers
                 .iter()
                 .take_while(|one| matches!(one, Some(Ok(_) | Err(Refusal { cause: Cause::Rejected(_), .. }))));

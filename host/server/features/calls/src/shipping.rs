@@ -1,4 +1,5 @@
-//! Takes one step with the calls for another machine. Owns who has their name, and which host is asked for the receiver's leader.
+//! Takes one step with a *shipment*, a batch of calls for another machine: finds the machine that has the receiver's
+//! name, and takes the calls to its leader.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -24,12 +25,14 @@ pub struct Leaders(Mutex<BTreeMap<u64, NodeId>>);
 
 /// Takes the next step with a shipment of the machine `from`, whose slots are filled.
 pub async fn ship(
-    (machines, calls): (&Machines, &Calls),
+    machines: &Machines,
+    calls: &Calls,
     from: &Machine,
     leaders: &Leaders,
     shipment: &Shipment,
 ) -> Result<Shipped, Refusal> {
     let deadline = from.writes.deadline(None);
+    // This host's copy of the directory is enough for an ordinary delivery. Everything else needs the current state.
     let step = match step(from, &from.host.directory.current(), shipment).await? {
         deliver @ Step::Deliver(_) if !shipment.is_doubted() => deliver,
         _ => step(from, &*machines.current_directory(deadline).await?, shipment).await?,
@@ -42,7 +45,11 @@ pub async fn ship(
         let receiver = if shipment.sender == 0 { 0 } else { origin_beside(shipment.sender, request.group) };
         DeliverReply { receiver, ..deliver(machines, calls, leaders, request).await }
     };
-    if let (Step::Deliver(request), true) = (&step, shipment.is_doubted()) {
+    // A doubted call may already have been applied, by the receiver or by a former holder of its name. Each of those
+    // must confirm that it has not applied the call, before the call is delivered.
+    if let Step::Deliver(request) = &step
+        && shipment.is_doubted()
+    {
         for (group, name) in possible_receivers(&from.host.directory.current(), request.group) {
             let reply = send(shipment.inquiry(group)).await;
             if !reply.closed || !reply.results.is_empty() {
@@ -65,12 +72,15 @@ pub async fn set_route(from: &Machine, route: SetRoute, deadline: Instant) -> Re
     from.writes.submit_here(command, deadline).await.ok_or_else(lost)?.map(|_| Shipped::Routed)
 }
 
-/// The machines to ask before a doubted call goes to the machine of this group: that one, and all that have had its name. Empty if
-/// there is no other one.
+/// The machines to ask before a doubted call goes to the machine of this group: that one, and all that have had its
+/// name. Empty if there is no other one.
 fn possible_receivers(directory: &State, group: u64) -> Vec<(u64, String)> {
     let Some(holder) = directory.machines.get(&group) else { return Vec::new() };
-    let all: Vec<_> = [&**holder].into_iter().chain(directory.former_holders(holder)).collect();
-    all.iter().filter(|_| all.len() > 1).map(|machine| (machine.group, machine.name.clone())).collect()
+    let holders: Vec<_> = [&**holder].into_iter().chain(directory.former_holders(holder)).collect();
+    if holders.len() == 1 {
+        return Vec::new();
+    }
+    holders.iter().map(|machine| (machine.group, machine.name.clone())).collect()
 }
 
 /// Creates the missing receiver of a shipment, if one of the calls is a first write. Returns the step that is due then.
@@ -88,6 +98,7 @@ async fn create_receiver(
     if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {
         return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
     }
+    // Each call is tried in turn, because some may be unable to create the machine, such as those of unknown methods.
     for call in shipment.new_calls() {
         let Err(refused) =
             machines.create_by_write(&who, name, &call, shipment.asked_us(), from.writes.deadline(None)).await
@@ -106,6 +117,7 @@ async fn create_receiver(
     Ok(Step::Refuse(FailureCode::NotFound, refusal.message))
 }
 
+/// What to do with a shipment, given who has the receiver's name in `directory` and whether the sender may write there.
 async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {
     let name = &*shipment.name;
     // A sender learns only of machines that it may call.
@@ -118,7 +130,8 @@ async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<
     Ok(shipment.step(receiver, |group| directory.machines.contains_key(&group)))
 }
 
-/// Takes a request to the leader of its group, wherever that is.
+/// Takes a request to the leader of its group. Tries the leader that this host's replica knows, else the host that last
+/// answered, else a random voter, and follows one redirect.
 async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     let group = request.group;
@@ -127,18 +140,18 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request:
         voters.retain(|id| !host.is_down(*id));
         voters.get(rand::random_range(0..voters.len().max(1))).copied()
     };
-    let known = machines.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
-    let last = leaders.0.lock().remove(&group);
-    let Some(mut asked) = known.or(last).or_else(any_voter) else {
+    let known_leader = machines.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
+    let cached_leader = leaders.0.lock().remove(&group);
+    let Some(mut target) = known_leader.or(cached_leader).or_else(any_voter) else {
         return unanswered("no host of the receiver is connected");
     };
-    let mut reply = ask(machines, calls, asked, &request).await;
+    let mut reply = ask(machines, calls, target, &request).await;
     if reply.leader != 0 {
-        asked = reply.leader;
-        reply = ask(machines, calls, asked, &request).await;
+        target = reply.leader;
+        reply = ask(machines, calls, target, &request).await;
     }
-    if known.is_none() && !reply.results.is_empty() {
-        leaders.0.lock().insert(group, asked);
+    if known_leader.is_none() && !reply.results.is_empty() {
+        leaders.0.lock().insert(group, target);
     }
     reply
 }

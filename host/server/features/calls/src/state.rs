@@ -1,4 +1,5 @@
-//! What this host and each machine have for calls, and which machines need a task for them. One that makes no calls has none.
+//! What this host and each machine have for calls, and which machines need a task for them. One that makes no calls has
+//! none.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +34,7 @@ impl Outgoing {
     /// What this host has tried with pending calls, if it leads.
     pub fn attempts(&self, ids: &[u64]) -> AttemptsReply {
         let sender = self.sender.lock();
-        let of = |id: &u64| {
+        let attempts_of = |id: &u64| {
             let attempts = sender.as_ref()?.attempts(*id)?;
             let is_queued = self.queued.lock().contains(id);
             Some(if is_queued {
@@ -42,7 +43,7 @@ impl Outgoing {
                 attempts
             })
         };
-        AttemptsReply { calls: ids.iter().filter_map(of).collect() }
+        AttemptsReply { calls: ids.iter().filter_map(attempts_of).collect() }
     }
 }
 
