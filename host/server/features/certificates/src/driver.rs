@@ -1,5 +1,5 @@
-//! Begins the attempts that are due while this host leads the directory, one at a time, and records their outcomes. An attempt
-//! outlasts its host's leadership, because a CA issues only a few certificates for a name in a week.
+//! Begins the attempts that are due while this host leads the directory, one at a time, and records their outcomes. An
+//! attempt outlasts its host's leadership, because a CA issues only a few certificates for a name in a week.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -23,18 +23,21 @@ use crate::{
 
 /// Interval at which the records are looked at, and at which an outcome is stored again.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// How long an empty cluster waits. `cluster init --from` creates one, and only then marks it as a copy.
+/// How long an empty cluster waits before its first order. `cluster init --from` creates an empty cluster, and only
+/// then marks it as a copy, which must not order.
 const EMPTY_TIME: Duration = Duration::from_secs(30);
 /// Time limit of an attempt, unless the next one may begin earlier.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Why the cluster orders nothing.
+/// Why the cluster orders no certificates now. `None` if it may order.
 pub fn hindrance(state: &State) -> Option<&'static str> {
     if state.holds_new_machines {
-        return Some("this cluster is a copy, and orders none before its release");
+        Some("this cluster is a copy, and orders none before its release")
+    } else if !state.supports(ClusterFeature::AcmeChallenges) {
+        Some("the cluster orders none before all hosts run this version")
+    } else {
+        None
     }
-    (!state.supports(ClusterFeature::AcmeChallenges))
-        .then_some("the cluster orders none before all hosts run this version")
 }
 
 /// Runs as long as the host.
@@ -70,7 +73,7 @@ async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
     let writes = &store.machines.directory().writes;
     let mut record = wanted(store, &state, domain).context("it is no longer wanted")?;
     if record.account.is_empty() {
-        // CAs limit new accounts too.
+        // CAs also limit the rate of new accounts, so all domains share one.
         let other = secrets(&state).find_map(|other| store.open(Some(other)).ok());
         record.account = match other {
             Some(other) => other.account,
@@ -84,6 +87,7 @@ async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
     Ok((record, pause))
 }
 
+/// Orders a certificate within the time `limit`, and stores the outcome, retrying until the directory answers.
 async fn attempt(store: &Store, domain: &str, mut record: Record, limit: Duration) {
     tracing::info!(domain, attempt = record.attempts, "ordering a certificate");
     let link = Link::to(&store.settings().url);

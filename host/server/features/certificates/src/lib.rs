@@ -1,13 +1,13 @@
-//! The certificates that a cluster orders by ACME (docs/operating/tls.md). The directory's leader orders them, and every host
-//! presents them and answers the CA's challenges. All that they share is in one secret for each domain, so backups, restores and a
-//! new key of secrets need nothing of this crate.
+//! The certificates that a cluster orders by ACME (docs/operating/tls.md). The directory's leader orders them, and
+//! every host presents them and answers the CA's challenges. All that they share is in one secret for each domain, so
+//! backups, restores and a new key of secrets need nothing of this crate.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `record` | what is known of a domain, and when its next attempt is due |
 //! | `store` | the records as secrets of the directory |
 //! | `driver` | who makes an attempt, and the record of its outcome |
-//! | `order`, `link` | one attempt's steps; its HTTP requests |
+//! | `order`, `ca_client` | one attempt's steps; its HTTP requests |
 //! | `served` | what this host presents, and tells operators |
 
 #![deny(unsafe_code)]

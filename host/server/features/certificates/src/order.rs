@@ -31,12 +31,13 @@ pub async fn order(store: &Store, link: Link, domain: &str, record: &Record) -> 
     proven.context("the CA has not verified the name, whose port 443 must lead to the client port")?;
     let key = order.finalize().await?;
     let chain = order.poll_certificate(&POLLS).await?;
-    Certificate::new(url, domain, (chain, key), store.now_s())
+    Certificate::new(url, domain, chain, key, store.now_s())
 }
 
+/// Proves to the CA that the cluster controls the domain, unless the CA still has a valid authorization.
 async fn prove(store: &Store, order: &mut Order, domain: &str, record: &Record) -> Result<()> {
-    let mut all = order.authorizations();
-    if let Some(mut authorization) = all.next().await.transpose()?
+    let mut authorizations = order.authorizations();
+    if let Some(mut authorization) = authorizations.next().await.transpose()?
         && authorization.status != AuthorizationStatus::Valid
     {
         let mut challenge =
@@ -48,9 +49,9 @@ async fn prove(store: &Store, order: &mut Order, domain: &str, record: &Record) 
     if order.poll_ready(&POLLS).await? == OrderStatus::Ready {
         return Ok(());
     }
-    // The order need not repeat the reason.
-    let mut all = order.authorizations();
-    let mut authorization = all.next().await.context("it has made no challenge")??;
+    // The order's status need not say why it has failed, so the reason is taken from its challenge.
+    let mut authorizations = order.authorizations();
+    let mut authorization = authorizations.next().await.context("it has made no challenge")??;
     match authorization.refresh().await?.challenges.iter().find_map(|challenge| challenge.error.clone()) {
         Some(problem) => Err(problem.into()),
         None => bail!("it gives no reason"),

@@ -1,6 +1,7 @@
 //! What the cluster knows of a domain, and when its next attempt is due. Times are seconds since the Unix epoch.
 //!
-//! An attempt is recorded before it begins, with the time of the next one. So no crash and no new leader shortens a pause.
+//! An attempt is recorded before it begins, with the time of the next one. So no crash and no new leader shortens a
+//! pause.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -30,8 +31,9 @@ pub struct Record {
     /// The URL of the CA of the newest attempt, and when that began.
     pub asked: String,
     pub began_s: u64,
-    /// Number of attempts since the last success, and why the last one has failed that has ended.
+    /// Number of attempts since the last success.
     pub attempts: u32,
+    /// Why the last finished attempt has failed. Empty after a success.
     pub failure: String,
     /// The earliest time of another attempt.
     pub next_s: u64,
@@ -53,7 +55,7 @@ pub struct Certificate {
 
 impl Certificate {
     /// Checks what a CA has sent, before it replaces a certificate that works.
-    pub fn new(issuer: &str, domain: &str, (chain, key): (String, String), now_s: u64) -> Result<Self> {
+    pub fn new(issuer: &str, domain: &str, chain: String, key: String, now_s: u64) -> Result<Self> {
         ensure!(chain.len() <= CHAIN_BYTES_MAX, "the CA's certificate has more than {CHAIN_BYTES_MAX} bytes");
         let new = Self { issuer: issuer.to_owned(), chain, key, begins_s: 0, expires_s: 0 };
         let facts = new.public()?.facts;
@@ -72,40 +74,50 @@ impl Certificate {
 impl Record {
     /// Whether the certificate is missing, in the last third of its life, or from another CA, such as one for trials.
     pub fn is_due(&self, url: &str, now_s: u64) -> bool {
-        self.certificate.as_ref().is_none_or(|one| {
-            one.issuer != url || now_s >= one.expires_s - one.expires_s.saturating_sub(one.begins_s) / 3
+        self.certificate.as_ref().is_none_or(|certificate| {
+            certificate.issuer != url
+                || now_s >= certificate.expires_s - certificate.expires_s.saturating_sub(certificate.begins_s) / 3
         })
     }
 
     /// Whether an attempt should begin.
     pub fn wants_attempt(&self, url: &str, now_s: u64) -> bool {
-        let pauses = self.asked == url && (1..=PAUSE_S_MAX).contains(&self.next_s.saturating_sub(now_s));
-        self.is_due(url, now_s) && !pauses
+        let is_backing_off = self.asked == url && (1..=PAUSE_S_MAX).contains(&self.next_s.saturating_sub(now_s));
+        self.is_due(url, now_s) && !is_backing_off
     }
 
     /// Notes that an attempt begins. Returns the time until the next one.
     pub fn begin(&mut self, settings: &AcmeSettings, now_s: u64) -> Duration {
         if self.asked != settings.url {
-            (self.asked, self.attempts, self.failure) = (settings.url.clone(), 0, String::new());
+            // The failures at another CA do not count.
+            self.asked = settings.url.clone();
+            self.attempts = 0;
+            self.failure = String::new();
         }
         let pause = settings.retry_time * 2_u32.pow(self.attempts.min(DOUBLINGS_MAX));
-        (self.began_s, self.next_s) = (now_s, now_s + pause.as_secs());
-        (self.attempts, self.challenge) = (self.attempts.saturating_add(1), None);
+        self.began_s = now_s;
+        self.next_s = now_s + pause.as_secs();
+        self.attempts = self.attempts.saturating_add(1);
+        self.challenge = None;
         pause
     }
 
     /// Notes that the attempt has failed, and until when the CA wants no other.
     pub fn fail(&mut self, why: &str, until_s: u64) {
         self.failure = cut(why, FAILURE_BYTES_MAX).replace(char::is_control, " ");
-        (self.next_s, self.challenge) = (self.next_s.max(until_s), None);
+        self.next_s = self.next_s.max(until_s);
+        self.challenge = None;
     }
 
     /// Notes that the attempt has succeeded. The pauses keep growing if the certificate is due at once.
     pub fn succeed(&mut self, certificate: Certificate, settings: &AcmeSettings) {
-        (self.certificate, self.challenge, self.failure) = (Some(certificate), None, String::new());
+        self.certificate = Some(certificate);
+        self.challenge = None;
+        self.failure = String::new();
         let next_s = self.began_s + settings.retry_time.as_secs();
         if !self.is_due(&settings.url, next_s) {
-            (self.attempts, self.next_s) = (0, next_s);
+            self.attempts = 0;
+            self.next_s = next_s;
         }
     }
 }

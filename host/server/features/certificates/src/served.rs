@@ -24,7 +24,7 @@ use crate::{
 /// Interval at which the log has the warnings, while there are any.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// A warning for each domain whose certificate is due.
+/// Loads the directory's certificates into the client port. Holds a warning for each domain whose certificate is due.
 #[derive(Default)]
 pub struct Served(Mutex<Vec<String>>);
 
@@ -46,14 +46,14 @@ impl Served {
         let Some(tls) = host.ports.client.tls() else { return };
         let mut states = host.directory.subscribe();
         let mut quiet_since = Instant::now();
-        let mut all: BTreeMap<String, Known> =
+        let mut records: BTreeMap<String, Known> =
             store.settings().domains.iter().map(|domain| (domain.clone(), Known::default())).collect();
         loop {
             let state = states.borrow_and_update().clone();
             let mut warnings = Vec::new();
-            for (domain, known) in &mut all {
-                let warning = match known.follow(&store, &state, domain, &tls.names) {
-                    Ok(()) => warning(&store, &state, &known.record),
+            for (domain, loaded) in &mut records {
+                let warning = match loaded.follow(&store, &state, domain, &tls.names) {
+                    Ok(()) => warning(&store, &state, &loaded.record),
                     Err(error) => Some(format!("cannot be loaded: {}", chain(&*error))),
                 };
                 warnings
@@ -73,7 +73,8 @@ impl Served {
 }
 
 impl Known {
-    /// After a failure, the port keeps what it has.
+    /// Gives the port the domain's certificate and challenge if their secret has changed. After a failure, the port
+    /// keeps what it has.
     fn follow(&mut self, store: &Store, state: &State, domain: &str, names: &Names) -> Result<()> {
         let secret = secret(state, domain);
         let encrypted = secret.map(|secret| secret.encrypted.clone());
@@ -94,19 +95,21 @@ fn warning(store: &Store, state: &State, record: &Record) -> Option<String> {
     if !record.is_due(&store.settings().url, now_s) {
         return None;
     }
-    let at = |seconds| date(UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH));
-    let standing = match &record.certificate {
+    let format_time = |seconds| date(UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH));
+    let condition = match &record.certificate {
         None => "is missing".to_owned(),
-        Some(one) if one.expires_s <= now_s => format!("expired at {}", at(one.expires_s)),
-        Some(one) => format!("is due for renewal, and expires at {}", at(one.expires_s)),
-    };
-    let next = at(record.next_s);
-    Some(match (hindrance(state), record.failure.as_str()) {
-        (Some(why), _) => format!("{standing}: {why}"),
-        _ if record.attempts == 0 => {
-            format!("{standing}: an order begins soon, if all hosts have these `tls.acme` settings")
+        Some(certificate) if certificate.expires_s <= now_s => {
+            format!("expired at {}", format_time(certificate.expires_s))
         }
-        (None, "") => format!("{standing}: an order has begun, and is repeated at {next} if necessary"),
-        (None, why) => format!("{standing}: an order has failed, and is repeated at {next}: {why}"),
+        Some(certificate) => format!("is due for renewal, and expires at {}", format_time(certificate.expires_s)),
+    };
+    let next = format_time(record.next_s);
+    Some(match (hindrance(state), record.failure.as_str()) {
+        (Some(why), _) => format!("{condition}: {why}"),
+        _ if record.attempts == 0 => {
+            format!("{condition}: an order begins soon, if all hosts have these `tls.acme` settings")
+        }
+        (None, "") => format!("{condition}: an order has begun, and is repeated at {next} if necessary"),
+        (None, why) => format!("{condition}: an order has failed, and is repeated at {next}: {why}"),
     })
 }

@@ -1,4 +1,5 @@
-//! Keeps each domain's record as a secret of the directory. It has no destination, and belongs to a name that no machine can have.
+//! Keeps each domain's record as a secret of the directory. It has no destination, and belongs to a name that no
+//! machine can have.
 
 use std::sync::Arc;
 
@@ -43,7 +44,8 @@ impl Store {
     /// The directory's state, as a majority confirms it.
     pub async fn current(&self) -> Result<Arc<State>> {
         let state = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
-        // Or a change could undo `telegraft secret reencrypt`. If the file is broken, its earlier keys stay in use.
+        // Without the newest keys, storing a record could undo `telegraft secret reencrypt`. If the file is broken, its
+        // earlier keys stay in use.
         let _ = self.keys.reload().await;
         Ok(state)
     }
@@ -74,8 +76,8 @@ impl Store {
         })))
     }
 
-    /// Stores the progress of an attempt, through whichever host leads. Returns `false` if a later attempt has begun, or if the
-    /// secret was removed.
+    /// Stores the progress of an attempt, through whichever host leads. Returns `false` if a later attempt has begun,
+    /// or if the secret was removed.
     pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
         let state = self.current().await?;
         let writes = &self.machines.directory().writes;
