@@ -1,4 +1,4 @@
-//! The entries of a machine's log, for people. Owns what is shown of an entry: never its entropy, or a caller's claims.
+//! The entries of a machine's log, for people. An entry's entropy and a caller's claims are never shown.
 
 use std::sync::Arc;
 
@@ -29,18 +29,20 @@ const READ_BYTES_MAX: u64 = 8 << 20;
 /// One call reads at a time, so that people never take much of the disk from Raft.
 static TURN: Semaphore = Semaphore::const_new(1);
 
-/// Reads applied entries before an index, or the newest ones if that is 0, on a thread that does not carry Raft's messages.
+/// Reads applied entries before an index, or the newest ones if that is 0, on a thread that does not carry Raft's
+/// messages.
 pub async fn read(machine: Arc<Machine>, before: Index, limit: usize) -> Result<LogEntries, Refusal> {
     machine.reads.check_member()?;
-    let turn = TURN.acquire().await;
+    let permit = TURN.acquire().await;
     let read = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         newest(&machine, before, limit)
     });
     let read = read.await.map_err(|e| Refusal::panicked("reading the log", e))?;
     read.map_err(|e| Refusal::new(Cause::ReadFailed, "this host cannot read its log; ask another host").caused_by(e))
 }
 
+/// Reads up to `limit` applied entries before the index `before`, the newest first. A `before` of 0 means no bound.
 fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, StorageError> {
     let first_index = machine.log.first_index();
     let applied_index = machine.group.applied_index();
@@ -68,13 +70,13 @@ fn add_records(group: u64, entries: &mut [LogEntry]) {
     let indexes = oldest.index..=newest.index;
     let mut outcomes = outcomes::of_entries(group, &indexes);
     let mut lines = guests::of_entries(group, &indexes);
-    let mut room = LINES_BYTES_MAX;
+    let mut remaining_bytes = LINES_BYTES_MAX;
     for entry in entries {
         entry.outcome = outcomes.remove(&entry.index);
         let mut bytes = 0;
-        // The last lines say why a call has failed.
+        // From the last line backward, because the last lines say why a call has failed.
         for line in lines.split_off(&(entry.index, 0)).into_values().rev() {
-            entry.lines_truncated = bytes + line.encoded_len() > room.min(ENTRY_LINES_BYTES_MAX);
+            entry.lines_truncated = bytes + line.encoded_len() > remaining_bytes.min(ENTRY_LINES_BYTES_MAX);
             if entry.lines_truncated {
                 break;
             }
@@ -82,7 +84,7 @@ fn add_records(group: u64, entries: &mut [LogEntry]) {
             entry.lines.push(line);
         }
         entry.lines.reverse();
-        room -= bytes;
+        remaining_bytes -= bytes;
     }
 }
 

@@ -1,5 +1,5 @@
-//! Explanations of entries, for people. [`telegraft_machine::trial`] applies the entry again; this file owns what is shown of
-//! that: never the entry's entropy, or the values of a caller's claims.
+//! Explanations of entries, for people. [`telegraft_machine::trial`] applies the entry again; this file owns what is
+//! shown of that: never the entry's entropy, or the values of a caller's claims.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,8 @@ pub async fn explain(machine: Named, index: Index, timeout: Option<Duration>) ->
     machine.reads.check_member()?;
     machine.check_not_halted()?;
     if index > machine.group.applied_ahead() {
-        // Another host may have answered the write just now. If this one cannot catch up, the refusal says how far it is.
+        // Another host may have answered the write just now. If this one cannot catch up, the refusal says how far it
+        // is.
         let _ = machine.until_current(deadline.min(Instant::now() + CATCH_UP_TIME_MAX)).await;
     }
     machine.group.until_visible(index.min(machine.group.applied_ahead()), deadline).await;
@@ -66,15 +67,19 @@ fn message(explained: Explained, recorded: Option<&CallOutcome>) -> Explanation 
     } = explained;
     let cost = cost.unwrap_or_default();
     let caller = command.caller.unwrap_or_default();
-    let ended = outcome.as_ref().err().map(outcomes::rejected).unwrap_or_default();
+    let rejection = outcome.as_ref().err().map(outcomes::rejected).unwrap_or_default();
     let entry = LogEntry {
-        outcome: Some(CallOutcome { fuel: cost.fuel, time_ns: recorded.map_or(0, |own| own.time_ns), ..ended }),
+        outcome: Some(CallOutcome {
+            fuel: cost.fuel,
+            time_ns: recorded.map_or(0, |original| original.time_ns),
+            ..rejection
+        }),
         lines: lines.into_iter().map(|line| guests::shown(line, Source::Command, command.time_us)).collect(),
         ..entries::shown(entry, PAYLOAD_BYTES_MAX)
     };
-    // The replies of other entries are for the host.
-    let reply =
-        outcome.ok().filter(|_| matches!(command.body, Some(Body::Call(_) | Body::Delivery(_)))).unwrap_or_default();
+    // Only a module's reply is shown. The replies of other entries are meant for the host.
+    let is_write = matches!(command.body, Some(Body::Call(_) | Body::Delivery(_)));
+    let reply = if is_write { outcome.unwrap_or_default() } else { Default::default() };
     let caller_kind = match caller.kind() {
         Kind::Anonymous => "anonymous",
         Kind::Certificate => "certificate",
@@ -125,7 +130,7 @@ fn notes(explained: &Explained, command: &Command, recorded: Option<&CallOutcome
         _ => {}
     }
     let code = explained.outcome.as_ref().map_or_else(|rejection| rejection.code() as i32, |_| 0);
-    if recorded.is_some_and(|own| own.code != code) {
+    if recorded.is_some_and(|original| original.code != code) {
         let why = "a reused instance has kept something in its memory, or the module or this host is not deterministic";
         notes.push(format!("the entry had another outcome when this host applied it: {why}"));
     }

@@ -1,5 +1,5 @@
-//! Exports of a machine's data. Owns what they may use of a host: a few run at a time, each on a thread of its own, and each ends
-//! before it endangers the disk. The file is written in the folder for trials, and then sent.
+//! Exports of a machine's data. What they may use of a host is limited: a few run at a time, each on a thread of its
+//! own, and each ends before it endangers the disk. The file is written in the folder for trials, and then sent.
 
 use std::{
     fs::{self, File},
@@ -11,7 +11,7 @@ use std::{
 use telegraft_machine::Export;
 use telegraft_ports::{Cancellation, free_bytes};
 use telegraft_proto::v1::{
-    Consistency, ExportMachine, ExportPart, ExportedFile, export_machine::Format as Asked, export_part::Part,
+    Consistency, ExportMachine, ExportPart, ExportedFile, export_machine::Format as RequestedFormat, export_part::Part,
 };
 use telegraft_rows::{Format, Style};
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -42,18 +42,19 @@ type Client = mpsc::Sender<Result<ExportPart, Refusal>>;
 pub async fn export(
     machines: &Machines,
     machine: Named,
-    asked: ExportMachine,
+    request: ExportMachine,
     timeout: Option<Duration>,
 ) -> Result<Parts, Refusal> {
     let deadline = machine.writes.deadline(timeout);
-    let min_index = asked.min_index;
-    let consistency = match Consistency::try_from(asked.consistency) {
+    let min_index = request.min_index;
+    let consistency = match Consistency::try_from(request.consistency) {
         Ok(Consistency::Unspecified) => Consistency::Linearizable,
         known => known.map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?,
     };
-    let what = what(asked)?;
+    let what = what(request)?;
     let busy = |_| Refusal::new(Cause::Overloaded, "other exports are running on this host: wait, or ask another host");
     let (folder, slot) = timeout_at(deadline.into(), machines.trial_room.enter_for_export()).await.map_err(busy)??;
+    // An empty read waits until this host's replica is as fresh as the request demands.
     machine.reads.run("export".to_owned(), Box::new(|_| Ok(Some((0, ())))), consistency, min_index, deadline).await?;
     let (client, queue) = mpsc::channel(PARTS_WAITING_MAX);
     tokio::spawn(async move {
@@ -69,18 +70,19 @@ pub async fn export(
     Ok(ReceiverStream::new(queue))
 }
 
-fn what(asked: ExportMachine) -> Result<Export, Refusal> {
-    let style = |format| Style { format, is_exact: asked.exact, has_bom: asked.bom };
-    let style = match asked.format() {
-        Asked::Unspecified => return Err(Refusal::bad_call("`format` is missing or unknown")),
-        Asked::Sqlite => None,
-        Asked::Csv => Some(style(Format::Csv)),
-        Asked::JsonLines => Some(style(Format::JsonLines)),
+/// What a request exports: the whole database as a SQLite file, or a table or a query as text.
+fn what(request: ExportMachine) -> Result<Export, Refusal> {
+    let style = |format| Style { format, is_exact: request.exact, has_bom: request.bom };
+    let style = match request.format() {
+        RequestedFormat::Unspecified => return Err(Refusal::bad_call("`format` is missing or unknown")),
+        RequestedFormat::Sqlite => None,
+        RequestedFormat::Csv => Some(style(Format::Csv)),
+        RequestedFormat::JsonLines => Some(style(Format::JsonLines)),
     };
-    match (style, asked.table.is_empty(), asked.sql.is_empty()) {
+    match (style, request.table.is_empty(), request.sql.is_empty()) {
         (None, true, true) => Ok(Export::Database),
-        (Some(style), false, true) => Ok(Export::Table(asked.table, style)),
-        (Some(style), true, false) => Ok(Export::Query(asked.sql, style)),
+        (Some(style), false, true) => Ok(Export::Table(request.table, style)),
+        (Some(style), true, false) => Ok(Export::Query(request.sql, style)),
         _ => Err(Refusal::bad_call("CSV and JSON Lines need either `table` or `sql`, and a SQLite file takes neither")),
     }
 }
@@ -95,32 +97,35 @@ impl Drop for CancelOnDrop {
 }
 
 /// Writes the file. The thread that does so has ended when this returns.
-async fn write(machine: &Named, what: Export, path: &Path, client: &Client) -> Result<ExportedFile, Refusal> {
-    let (free, _) = measure(path).await?;
-    let left = machine.host.left_by_copies();
-    // The file, its sorts and the WAL that it holds back share this. The rest is for the machines.
-    let allowed = free.min(machine.host.space.free_bytes()).saturating_sub(left) / 2;
+async fn write(machine: &Named, export: Export, path: &Path, client: &Client) -> Result<ExportedFile, Refusal> {
+    let (free_at_start, _) = measure(path).await?;
+    let reserve_bytes = machine.host.left_by_copies();
+    // The file, SQLite's temporary files for sorting, and the WAL that the export's snapshot holds back must all fit
+    // into half of the spare space. The other half is for the machines.
+    let allowed_bytes = free_at_start.min(machine.host.space.free_bytes()).saturating_sub(reserve_bytes) / 2;
     let no_space = || {
         let message = format!(
             "the export needs more than {} MiB, half of the disk space that this host can spare: free some, export fewer rows, \
              or ask another host",
-            allowed >> 20
+            allowed_bytes >> 20
         );
         Refusal::new(Cause::TrialNoSpace, message)
     };
-    if allowed == 0 {
+    if allowed_bytes == 0 {
         return Err(no_space());
     }
     let cancel = CancelOnDrop(Cancellation::default());
-    let own = machine.clone();
+    let exported_machine = machine.clone();
     let file = path.to_owned();
     let cancellation = cancel.0.clone();
-    let mut writing = spawn_blocking(move || own.group.run_read(|| own.reader.export(&what, &file, &cancellation)));
+    let mut writing = spawn_blocking(move || {
+        exported_machine.group.run_read(|| exported_machine.reader.export(&export, &file, &cancellation))
+    });
     let watch = async {
         loop {
             sleep(WATCH_INTERVAL).await;
             let (free_now, written) = measure(path).await?;
-            if written > allowed || free_now < free - allowed {
+            if written > allowed_bytes || free_now < free_at_start - allowed_bytes {
                 return Err(no_space());
             }
             if machine.reader.is_in_the_way() {
@@ -130,7 +135,7 @@ async fn write(machine: &Named, what: Export, path: &Path, client: &Client) -> R
                 ));
             }
             machine.check_not_halted()?;
-            // A client that is behind does not need it.
+            // This only reports progress, so it is dropped if the client is behind.
             let _ = client.try_send(Ok(ExportPart { part: Some(Part::Written(written)) }));
         }
     };
@@ -143,6 +148,7 @@ async fn write(machine: &Named, what: Export, path: &Path, client: &Client) -> R
         stopped = watch => stopped,
         () = client.closed() => Err(gone()),
     };
+    // Cancel the thread, and wait for it before the caller removes its folder.
     drop(cancel);
     writing.await.map_err(panicked).and(stopped)
 }
@@ -154,6 +160,7 @@ async fn measure(path: &Path) -> Result<(u64, u64), Refusal> {
         .await
 }
 
+/// Sends the description of the written file, and then its content in parts.
 async fn send(exported: ExportedFile, path: &Path, client: &Client) -> Result<(), Refusal> {
     let path = PathBuf::from(path);
     let mut file = on_disk(move || File::open(path)).await?;

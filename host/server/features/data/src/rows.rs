@@ -1,5 +1,5 @@
-//! Changes of rows that need no module: an operator's statement, and the batches of imports. Owns their checks, and what
-//! the audit log records.
+//! Changes of rows that need no module: an operator's statement, and the batches of imports. This file checks them, and
+//! decides what the audit log records.
 
 use std::time::Instant;
 
@@ -29,82 +29,94 @@ use crate::insertion::Insertion;
 const ID_BYTES_MAX: usize = 256;
 /// Maximum size of a client's notes in a mark, and of a table's name, in bytes.
 const STATE_BYTES_MAX: usize = 1 << 10;
-/// Maximum length of a statement that the audit log has whole, in bytes, and the length of a longer one's beginning.
-const AUDITED_BYTES: (usize, usize) = (256, 200);
+/// Maximum length of a statement that the audit log has whole, in bytes.
+const AUDITED_WHOLE_BYTES_MAX: usize = 256;
+/// How many bytes the audit log has of the beginning of a longer statement.
+const AUDITED_PREFIX_BYTES: usize = 200;
 /// Room for the machine's name, which a host may add to a request twice, in bytes.
 const NAMES_BYTES: usize = 1 << 10;
 
 /// Runs a statement through the log.
-pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> Result<ChangedRows, Refusal> {
-    let ChangeRows { machine: name, sql, client_id, request_id, expires_index, origin } = asked;
+pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeRows) -> Result<ChangedRows, Refusal> {
+    let ChangeRows { machine: name, sql, client_id, request_id, expires_index, origin } = request;
     check_length(&sql)?;
     check_session(&client_id, request_id)?;
-    machine.check_origin(&name, &origin, by.deadline()).await?;
-    check_possible(machine, by).await?;
+    machine.check_origin(&name, &origin, requester.deadline()).await?;
+    check_possible(machine, requester).await?;
     let detail = audited(&sql);
-    let caller = by.who.calling(by.host, Permission::Repair, &name)?;
+    let caller = requester.who.calling(requester.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
     let command = Command { client_id, request_id, expires_index, caller, body, ..Command::default() };
-    let ran = by.always_audited("sql.write", &name, &detail, submit(machine, command, by.deadline())).await?;
-    Ok(ChangedRows { changed: ran.changed, index: ran.index })
+    let result =
+        requester.always_audited("sql.write", &name, &detail, submit(machine, command, requester.deadline())).await?;
+    Ok(ChangedRows { changed: result.changed, index: result.index })
 }
 
 /// Runs a statement on a copy of a state that has all acknowledged writes.
-pub async fn try_change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> Result<TriedRows, Refusal> {
-    check_length(&asked.sql)?;
-    machine.check_origin(&asked.machine, &asked.origin, by.deadline()).await?;
+pub async fn try_change(machine: &Named, requester: &Requester<'_>, request: ChangeRows) -> Result<TriedRows, Refusal> {
+    check_length(&request.sql)?;
+    machine.check_origin(&request.machine, &request.origin, requester.deadline()).await?;
     machine.check_not_halted()?;
-    machine.until_current(by.deadline()).await?;
+    machine.until_current(requester.deadline()).await?;
     machine.group.refresh().await;
-    let mut tried = machine.trials.change(asked.sql).await?.map_err(Refusal::rejected)?;
+    let mut tried = machine.trials.change(request.sql).await?.map_err(Refusal::rejected)?;
     machine.check_name()?;
     // Dry runs are not audited, and could read any row.
-    if !by.who.may(by.host, Permission::Sql, &asked.machine) {
+    if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
         tried.tables.iter_mut().for_each(|table| table.rows.clear());
     }
     Ok(tried)
 }
 
 /// Describes the table of an import, and its mark.
-pub async fn progress(machine: &Named, by: &Requester<'_>, asked: GetImport) -> Result<ImportProgress, Refusal> {
-    check_possible(machine, by).await?;
-    machine.until_current(by.deadline()).await?;
+pub async fn progress(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: GetImport,
+) -> Result<ImportProgress, Refusal> {
+    check_possible(machine, requester).await?;
+    machine.until_current(requester.deadline()).await?;
     machine.group.refresh().await;
-    let _turn = by.host.ports.bounds.begin_inspection().await?;
-    let found = read_blocking(|| machine.reader.import_progress(&asked.table, &asked.id))?;
+    let _permit = requester.host.ports.bounds.begin_inspection().await?;
+    let found = read_blocking(|| machine.reader.import_progress(&request.table, &request.id))?;
     machine.check_name()?;
     let progress = found.ok_or_else(|| {
-        let table = cut(&asked.table, ID_BYTES_MAX);
+        let table = cut(&request.table, ID_BYTES_MAX);
         let message = format!("the machine has no table {table:?}: `telegraft sql --schema` lists its tables");
         Refusal::new(Cause::NoSuchTarget, message)
     })?;
-    let request_bytes_max = by.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
+    let request_bytes_max =
+        requester.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
     let orphans =
-        if asked.with_orphans { read_blocking(|| machine.reader.orphans(&progress.table))? } else { Vec::new() };
+        if request.with_orphans { read_blocking(|| machine.reader.orphans(&progress.table))? } else { Vec::new() };
     Ok(ImportProgress { request_bytes_max, origin: machine.origin.clone(), takes_gaps: true, orphans, ..progress })
 }
 
 /// Adds a batch of rows through the log.
-pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) -> Result<ImportedRows, Refusal> {
-    let rows = check_batch(&asked)?;
-    machine.check_origin(&asked.machine, &asked.origin, by.deadline()).await?;
-    let has_gaps = !asked.missing.is_empty() || !asked.defaults.is_empty();
-    let table = if has_gaps { columns_of(machine, by, &asked.table).await? } else { Vec::new() };
-    let Insertion { sql, values } = Insertion::of(&mut asked, &table)?;
+pub async fn import(
+    machine: &Named,
+    requester: &Requester<'_>,
+    mut request: ImportRows,
+) -> Result<ImportedRows, Refusal> {
+    let rows = check_batch(&request)?;
+    machine.check_origin(&request.machine, &request.origin, requester.deadline()).await?;
+    let has_gaps = !request.missing.is_empty() || !request.defaults.is_empty();
+    let table = if has_gaps { columns_of(machine, requester, &request.table).await? } else { Vec::new() };
+    let Insertion { sql, values } = Insertion::of(&mut request, &table)?;
     check_length(&sql)?;
-    let ImportRows { machine: name, table, id, from, to, columns, source, allow_orphans, .. } = asked;
+    let ImportRows { machine: name, table, id, from, to, columns, source, allow_orphans, .. } = request;
     if allow_orphans {
-        by.require_feature(ClusterFeature::OrphanRows, "imports of rows with --allow-orphans").await?;
+        requester.require_feature(ClusterFeature::OrphanRows, "imports of rows with --allow-orphans").await?;
     }
     let values = SqlValues { values }.encode_to_vec();
-    let bytes_max = by.host.settings.requests.payload_bytes_max;
+    let bytes_max = requester.host.settings.requests.payload_bytes_max;
     if values.len() as u64 > bytes_max {
         return Err(Refusal::bad_call(format!(
             "the batch has {} bytes, and this host accepts {bytes_max} (requests.payload_bytes_max)",
             values.len()
         )));
     }
-    check_possible(machine, by).await?;
+    check_possible(machine, requester).await?;
     let to = to.unwrap_or_default();
     let source = cut(&source, ID_BYTES_MAX).to_owned();
     let detail = format!("into {table} from {source}");
@@ -116,11 +128,17 @@ pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) 
         mark: Some(mark),
         allows_orphans: allow_orphans,
     }));
-    let command = Command { caller: by.who.calling(by.host, Permission::Repair, &name)?, body, ..Command::default() };
-    let batch = submit(machine, command, by.deadline());
-    // Every other batch needs a mark that such a one has left.
-    let ran = if from == 0 { by.always_audited("rows.import", &name, &detail, batch).await } else { batch.await };
-    ran.or_else(|refusal| {
+    let command = Command {
+        caller: requester.who.calling(requester.host, Permission::Repair, &name)?,
+        body,
+        ..Command::default()
+    };
+    let batch = submit(machine, command, requester.deadline());
+    // Only the first batch is audited. A later one is refused unless the first has left its mark.
+    let result =
+        if from == 0 { requester.always_audited("rows.import", &name, &detail, batch).await } else { batch.await };
+    // A rejection that names a row is a reply, so that the client can report or skip that row.
+    result.or_else(|refusal| {
         let number = |key: &str| refusal.metadata.get(key).and_then(|number| number.parse().ok());
         let (Some(row), index) = (number(ROW_KEY), number(INDEX_KEY).unwrap_or_default()) else { return Err(refusal) };
         let bad_row = BadRow { row, columns: named_in(&refusal.message, &table, columns), message: refusal.message };
@@ -129,22 +147,22 @@ pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) 
 }
 
 /// The columns of a table, in a state that has all acknowledged writes; none if there is no such table.
-async fn columns_of(machine: &Named, by: &Requester<'_>, table: &str) -> Result<Vec<TableColumn>, Refusal> {
-    check_possible(machine, by).await?;
-    machine.until_current(by.deadline()).await?;
-    let _turn = by.host.ports.bounds.begin_inspection().await?;
+async fn columns_of(machine: &Named, requester: &Requester<'_>, table: &str) -> Result<Vec<TableColumn>, Refusal> {
+    check_possible(machine, requester).await?;
+    machine.until_current(requester.deadline()).await?;
+    let _permit = requester.host.ports.bounds.begin_inspection().await?;
     Ok(read_blocking(|| machine.reader.import_progress(table, ""))?.unwrap_or_default().columns)
 }
 
-async fn check_possible(machine: &Named, by: &Requester<'_>) -> Result<(), Refusal> {
+async fn check_possible(machine: &Named, requester: &Requester<'_>) -> Result<(), Refusal> {
     machine.check_not_halted()?;
-    by.require_feature(ClusterFeature::DataRepair, "`sql --write` and imports of rows").await
+    requester.require_feature(ClusterFeature::DataRepair, "`sql --write` and imports of rows").await
 }
 
 async fn submit(machine: &Named, command: Command, deadline: Instant) -> Result<ImportedRows, Refusal> {
     let (index, reply) = machine.submit(command, deadline).await?;
-    let ran = ImportedRows::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-    Ok(ImportedRows { index, ..ran })
+    let result = ImportedRows::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+    Ok(ImportedRows { index, ..result })
 }
 
 fn check_length(sql: &str) -> Result<(), Refusal> {
@@ -156,24 +174,24 @@ fn check_length(sql: &str) -> Result<(), Refusal> {
 }
 
 /// Returns the number of the batch's rows.
-fn check_batch(asked: &ImportRows) -> Result<u64, Refusal> {
-    let Some(to) = &asked.to else { return Err(Refusal::bad_call("`to` is missing")) };
-    let mistake = if !(1..=ID_BYTES_MAX).contains(&asked.id.len()) {
+fn check_batch(request: &ImportRows) -> Result<u64, Refusal> {
+    let Some(to) = &request.to else { return Err(Refusal::bad_call("`to` is missing")) };
+    let mistake = if !(1..=ID_BYTES_MAX).contains(&request.id.len()) {
         format!("`id` must have 1 to {ID_BYTES_MAX} bytes")
-    } else if to.state.len().max(asked.table.len()) > STATE_BYTES_MAX {
+    } else if to.state.len().max(request.table.len()) > STATE_BYTES_MAX {
         format!("`table` and `to.state` have at most {STATE_BYTES_MAX} bytes")
-    } else if !asked.values.len().is_multiple_of(asked.columns.len()) {
+    } else if !request.values.len().is_multiple_of(request.columns.len()) {
         "`values` must have a value for every column of every row".to_owned()
-    } else if !asked.values.is_empty() && to.position <= asked.from {
+    } else if !request.values.is_empty() && to.position <= request.from {
         "a batch with rows must raise the position, or a repetition would add them again".to_owned()
     } else {
-        return Ok(asked.values.len().checked_div(asked.columns.len()).unwrap_or_default() as u64);
+        return Ok(request.values.len().checked_div(request.columns.len()).unwrap_or_default() as u64);
     };
     Err(Refusal::bad_call(mistake))
 }
 
-/// The columns that a message of SQLite names: as `table.column`, or in the expression of a CHECK constraint. SQLite has them
-/// only in its text.
+/// The columns that a message of SQLite names: as `table.column`, or in the expression of a CHECK constraint. SQLite
+/// has them only in its text.
 fn named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String> {
     let message = message.to_ascii_lowercase();
     let check = message.strip_prefix("check constraint failed:");
@@ -191,12 +209,11 @@ fn named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String>
 /// A statement for the audit log. Of a long one, that has the beginning, and a digest by which the whole is recognized.
 fn audited(sql: &str) -> String {
     let text = sql.trim();
-    let (whole_max, beginning) = AUDITED_BYTES;
-    if text.len() <= whole_max {
+    if text.len() <= AUDITED_WHOLE_BYTES_MAX {
         return text.to_owned();
     }
     let digest = Digest::of(text.as_bytes()).to_string();
-    format!("{}… ({} bytes, SHA-256 {})", cut(text, beginning), text.len(), cut(&digest, 16))
+    format!("{}… ({} bytes, SHA-256 {})", cut(text, AUDITED_PREFIX_BYTES), text.len(), cut(&digest, 16))
 }
 
 #[cfg(test)]
@@ -216,6 +233,6 @@ mod tests {
     #[test]
     fn a_long_statement_fits_into_the_audit_log_with_its_length() {
         let detail = audited(&"é".repeat(100_000));
-        assert!(detail.len() <= AUDITED_BYTES.0 && detail.contains("200000 bytes"), "{detail}");
+        assert!(detail.len() <= AUDITED_WHOLE_BYTES_MAX && detail.contains("200000 bytes"), "{detail}");
     }
 }

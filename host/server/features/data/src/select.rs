@@ -17,9 +17,9 @@ static TURN: Mutex<()> = Mutex::const_new(());
 type Answer = (Index, Result<SelectedRows, SelectError>);
 
 /// Runs a statement on one of the threads for reads, when no other one runs, or on an older state.
-pub async fn select(machine: Named, asked: SelectRows, timeout: Option<Duration>) -> Result<SelectedRows, Refusal> {
+pub async fn select(machine: Named, request: SelectRows, timeout: Option<Duration>) -> Result<SelectedRows, Refusal> {
     let deadline = machine.writes.deadline(timeout);
-    let SelectRows { sql, schema, consistency, min_index, at_index, .. } = asked;
+    let SelectRows { sql, schema, consistency, min_index, at_index, .. } = request;
     let consistency = Consistency::try_from(consistency)
         .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
     if schema != sql.is_empty() {
@@ -27,8 +27,8 @@ pub async fn select(machine: Named, asked: SelectRows, timeout: Option<Duration>
     }
     let sql = if schema { None } else { Some(sql) };
     let (index, selected) = if at_index == 0 {
-        let turn = tokio::time::timeout_at(deadline.into(), TURN.lock()).await;
-        let _turn = turn.map_err(|_| Refusal::new(Cause::Overloaded, "another statement is running on this host"))?;
+        let slot = tokio::time::timeout_at(deadline.into(), TURN.lock()).await;
+        let _slot = slot.map_err(|_| Refusal::new(Cause::Overloaded, "another statement is running on this host"))?;
         let reader = machine.reader.clone();
         let query = Box::new(move |canceled: &_| read(&reader, sql.as_deref(), canceled));
         machine.reads.run("SQL".to_owned(), query, consistency, min_index, deadline).await?
