@@ -1,5 +1,5 @@
-//! An operator's order to end a revision. The directory carries it out in one entry, so it needs neither the revision's driver
-//! nor any of its machines.
+//! An operator's order to end a revision. The directory carries it out in one entry, so it needs neither the revision's
+//! driver nor any of its machines.
 
 use prost::Message as _;
 use telegraft_deploy::machines_of;
@@ -18,12 +18,16 @@ use crate::hidden::for_reply;
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
 /// Cancels a revision, unless that has been done. Returns it with the steps that it has made.
-pub async fn cancel(machines: &Machines, by: &Requester<'_>, asked: CancelRevision) -> Result<Revision, Refusal> {
-    by.require_feature(ClusterFeature::Deferrals, "cancellations of revisions").await?;
-    let revision = current(machines, by, &asked).await?;
+pub async fn cancel(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: CancelRevision,
+) -> Result<Revision, Refusal> {
+    requester.require_feature(ClusterFeature::Deferrals, "cancellations of revisions").await?;
+    let revision = current(machines, requester, &request).await?;
     // The revision's rollout ends with it.
-    machines_of(&revision).iter().try_for_each(|own| by.permit(Permission::Modules, own))?;
-    let principal = by.who.actor().unwrap_or_default().principal;
+    machines_of(&revision).iter().try_for_each(|selector| requester.permit(Permission::Modules, selector))?;
+    let principal = requester.who.actor().unwrap_or_default().principal;
     let order = RevisionProgress {
         state: State::Failed.into(),
         canceled: true,
@@ -32,29 +36,38 @@ pub async fn cancel(machines: &Machines, by: &Requester<'_>, asked: CancelRevisi
         } else {
             format!("{principal} has canceled it")
         },
-        changed_us: by.host.clock.now_us(),
+        changed_us: requester.host.clock.now_us(),
         ..RevisionProgress::default()
     };
-    let report =
-        ReportRevision { project: asked.project.clone(), number: asked.number, progress: order.encode_to_vec().into() };
-    match by.change_directory(Body::ReportRevision(report)).await {
+    let report = ReportRevision {
+        project: request.project.clone(),
+        number: request.number,
+        progress: order.encode_to_vec().into(),
+    };
+    match requester.change_directory(Body::ReportRevision(report)).await {
         // A rejection means that the revision has ended, perhaps by an earlier attempt of this call.
         Ok(_) | Err(Refusal { cause: Cause::Rejected(_), .. }) => {}
         Err(refusal) => return Err(refusal),
     }
-    let revision = current(machines, by, &asked).await.map_err(Refusal::in_doubt)?;
+    let revision = current(machines, requester, &request).await.map_err(Refusal::in_doubt)?;
     if revision.progress.as_ref().is_some_and(|progress| progress.canceled) {
         return Ok(for_reply(revision));
     }
-    let message =
-        format!("revision {} of {} has already ended: see `telegraft deploy --status`", asked.number, asked.project);
+    let message = format!(
+        "revision {} of {} has already ended: see `telegraft deploy --status`",
+        request.number, request.project
+    );
     Err(Refusal::new(Cause::NotChanged, message))
 }
 
-async fn current(machines: &Machines, by: &Requester<'_>, asked: &CancelRevision) -> Result<Revision, Refusal> {
-    let state = machines.current_directory(by.deadline()).await?;
-    state.revision(&asked.project, asked.number).ok_or_else(|| {
-        let project = cut(&asked.project, NAME_BYTES_SHOWN_MAX);
-        Refusal::new(Cause::NoSuchTarget, format!("the cluster has no revision {} of {project}", asked.number))
+async fn current(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: &CancelRevision,
+) -> Result<Revision, Refusal> {
+    let state = machines.current_directory(requester.deadline()).await?;
+    state.revision(&request.project, request.number).ok_or_else(|| {
+        let project = cut(&request.project, NAME_BYTES_SHOWN_MAX);
+        Refusal::new(Cause::NoSuchTarget, format!("the cluster has no revision {} of {project}", request.number))
     })
 }

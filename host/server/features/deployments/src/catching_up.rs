@@ -1,5 +1,5 @@
-//! Brings the machines that a revision owes to its state, while this host leads the directory. Owns when each of them is tried.
-//! Each machine has its own pace, so one that stays away holds up no other.
+//! Brings deferred machines up to date, while this host leads the directory. A revision that has finished without some
+//! machines *owes* them its changes. Each machine is retried at its own pace, so one that stays away holds up no other.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use tokio::{
 
 use crate::own_api::Deployments;
 
-/// Interval at which this host looks whether an owed machine has been dropped, or has its hosts back. That needs no call.
+/// Interval at which this host looks whether an owed machine has been dropped, or has its hosts back. That needs no
+/// call.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest pause after an attempt that got no answer. The pause doubles from [`LOOK_INTERVAL`].
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -31,7 +32,7 @@ const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
 /// Number of machines that are tried at once, like those of a rollout.
 const AT_ONCE: usize = 8;
 
-/// What one revision owes.
+/// The work of applying one revision to the machines that it owes.
 pub struct CatchUp<'a> {
     project: &'a str,
     revision: Revision,
@@ -68,13 +69,14 @@ impl<'a> CatchUp<'a> {
 
     /// Works until the directory knows that no machine is owed any more.
     pub async fn finish(&self) {
-        let mut all = Vec::new();
+        let mut tasks = Vec::new();
         for machine in owed_machines(&self.revision) {
-            all.push(self.settle(machine).boxed());
+            tasks.push(self.settle(machine).boxed());
         }
-        join_all(all).await;
+        join_all(tasks).await;
     }
 
+    /// Brings one machine up to date, and then removes it from the revision's list of owed machines.
     async fn settle(&self, machine: &str) {
         self.reach(machine).await;
         while !self.report(|progress| progress.owed.retain(|owed| owed.machine != machine)).await {
@@ -93,9 +95,9 @@ impl<'a> CatchUp<'a> {
                 sleep(LOOK_INTERVAL).await;
                 continue;
             }
-            let turn = self.turns.acquire().await;
+            let permit = self.turns.acquire().await;
             let attempt = self.api.catch_up(project, &self.revision, &self.history, machine).boxed().await;
-            drop(turn);
+            drop(permit);
             match attempt {
                 Ok(()) => return tracing::info!(project, number, machine, "a revision has reached a deferred machine"),
                 Err(Setback::Transient(status)) => {
@@ -131,10 +133,10 @@ impl<'a> CatchUp<'a> {
     async fn report(&self, change: impl FnOnce(&mut RevisionProgress)) -> bool {
         let number = self.revision.number;
         let revision = self.by.host.directory.current().revision(self.project, number);
-        let known = revision.and_then(|revision| revision.progress).unwrap_or_default();
-        let mut progress = known.clone();
+        let stored = revision.and_then(|revision| revision.progress).unwrap_or_default();
+        let mut progress = stored.clone();
         change(&mut progress);
-        if progress == known {
+        if progress == stored {
             return true;
         }
         progress.changed_us = self.by.host.clock.now_us();

@@ -1,5 +1,5 @@
-//! Finds what would refuse a step of a plan, before the first one is made. The directory's own rules decide about names and room:
-//! the steps are tried on a copy of its state.
+//! Finds what would refuse a step of a plan, before the first one is made. The directory's own rules decide about names
+//! and room: the steps are tried on a copy of its state.
 
 use prost::Message as _;
 use telegraft_deploy::{Change, Plan, Step};
@@ -23,36 +23,37 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a name that an obstacle repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
-/// Brings the destinations and URLs of a request into the forms that the cluster lists. Otherwise no plan would ever be empty.
-/// Fails with an obstacle.
-pub fn normalize(asked: &mut DeployProject) -> Result<(), String> {
+/// Brings the destinations and URLs of a request into the forms that the cluster lists. Otherwise no plan would ever be
+/// empty. Fails with an obstacle.
+pub fn normalize(request: &mut DeployProject) -> Result<(), String> {
     let about =
         |what: &str, name: &str, why: Refusal| format!("{what} {}: {}", cut(name, NAME_BYTES_SHOWN_MAX), why.told());
-    for entry in asked.manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
-        for one in &mut entry.destinations {
-            one.pattern = destinations::normal(&one.pattern)?;
-            one.networks = forms::networks(&one.networks).map_err(|why| about("the destination", &one.pattern, why))?;
+    for entry in request.manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
+        for item in &mut entry.destinations {
+            item.pattern = destinations::normal(&item.pattern)?;
+            item.networks =
+                forms::networks(&item.networks).map_err(|why| about("the destination", &item.pattern, why))?;
         }
-        for one in &mut entry.secrets {
-            one.destinations =
-                forms::secret_destinations(&one.destinations).map_err(|why| about("the secret", &one.name, why))?;
+        for item in &mut entry.secrets {
+            item.destinations =
+                forms::secret_destinations(&item.destinations).map_err(|why| about("the secret", &item.name, why))?;
         }
-        for one in &mut entry.webhooks {
-            one.url = forms::webhook_urls(&one.url).map_err(|why| about("the webhook", &one.name, why))?.0;
+        for item in &mut entry.webhooks {
+            item.url = forms::webhook_urls(&item.url).map_err(|why| about("the webhook", &item.name, why))?.0;
         }
     }
-    for one in asked.values.iter_mut().filter(|one| one.kind() == Kind::WebhookUrl) {
-        let (whole, shown) = forms::webhook_urls(&one.value).map_err(|why| about("the webhook", &one.name, why))?;
+    for item in request.values.iter_mut().filter(|item| item.kind() == Kind::WebhookUrl) {
+        let (whole, shown) = forms::webhook_urls(&item.value).map_err(|why| about("the webhook", &item.name, why))?;
         let mut wanted =
-            asked.manifest.iter().flat_map(|manifest| &manifest.machines).flat_map(|entry| &entry.webhooks);
-        if wanted.any(|webhook| webhook.name == one.name && webhook.url != shown) {
+            request.manifest.iter().flat_map(|manifest| &manifest.machines).flat_map(|entry| &entry.webhooks);
+        if wanted.any(|webhook| webhook.name == item.name && webhook.url != shown) {
             return Err(about(
                 "the webhook",
-                &one.name,
+                &item.name,
                 Refusal::bad_call("its whole URL leads elsewhere than its `url`"),
             ));
         }
-        one.value = whole;
+        item.value = whole;
     }
     Ok(())
 }
@@ -73,7 +74,8 @@ pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenV
     }
 }
 
-/// The directory's command for a step, as far as it decides about a refusal.
+/// The directory's command for a step, with only the fields that decide whether it is refused. `None` for a step that
+/// is not rehearsed.
 fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Result<Option<Body>, Refusal> {
     let rules = |kind: RuleKind, put, remove| {
         Body::ChangeRules(ChangeRules { kind: kind.into(), machines: step.target.clone(), put, remove, replaces: None })
@@ -86,7 +88,7 @@ fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Re
             permissions,
             ..AccessRecord::default()
         }),
-        Change::Grants(grants, _) if !grants.is_empty() => Body::PutAccess(AccessRecord {
+        Change::Grants { add: grants, .. } if !grants.is_empty() => Body::PutAccess(AccessRecord {
             kind: AccessKind::Machine.into(),
             name: machines,
             grants,
@@ -97,9 +99,7 @@ fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Re
             let rule = keys.seal(Rule { machines, name, destinations, ..Rule::default() }, &value)?;
             rules(RuleKind::Secret, vec![rule], Vec::new())
         }
-        Change::SecretDestinations(name, to) => {
-            Body::ChangeRules(rebinding((state, keys), (&machines, &name), to, given)?)
-        }
+        Change::SecretDestinations(name, to) => Body::ChangeRules(rebinding(state, keys, &machines, &name, to, given)?),
         Change::Allow(Destination { pattern: name, networks, .. }) => {
             rules(RuleKind::Destination, vec![Rule { machines, name, networks, ..Rule::default() }], Vec::new())
         }

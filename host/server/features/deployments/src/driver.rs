@@ -1,5 +1,5 @@
-//! Drives the running revisions while this host leads the directory. Owns in whose name the steps are made, and how their
-//! progress reaches the directory.
+//! Drives the running revisions while this host leads the directory. The steps are made in the name of the revision's
+//! author, and their progress is reported to the directory.
 
 use std::{
     collections::BTreeSet,
@@ -51,7 +51,7 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
             for record in state.running_revisions().chain(state.owing_revisions()) {
                 let id = (record.project.clone(), record.number);
                 if driven.insert(id.clone()) {
-                    drivers.push(deploy(deployments, machines, id).boxed());
+                    drivers.push(deploy(deployments, machines, id.0, id.1).boxed());
                 }
             }
         } else {
@@ -68,8 +68,10 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
     }
 }
 
-/// Works until the revision with this project and number has ended, or owes no more if it was done. Returns these.
-async fn deploy(deployments: &Deployments, machines: &Machines, (project, number): (String, u64)) -> (String, u64) {
+/// Drives a running revision until it has ended, or catches up on the machines that a finished one owes. Also returns,
+/// after a pause, if it cannot begin. Returns the project and the number, so that the caller knows which task has
+/// ended.
+async fn deploy(deployments: &Deployments, machines: &Machines, project: String, number: u64) -> (String, u64) {
     let mut states = machines.shared().host.directory.subscribe();
     let run = async {
         match Run::begin(deployments, machines, &project, number).await {
@@ -109,11 +111,12 @@ struct Run<'a> {
     progress: watch::Sender<RevisionProgress>,
     /// The progress that the directory has. Its lock keeps an older report from overtaking a newer one.
     stored: Mutex<RevisionProgress>,
-    /// Set when no machine is [`unfenced`] any more.
+    /// Set once the fences of all machines from [`unfenced`] are raised.
     fenced: OnceCell<()>,
 }
 
 impl<'a> Run<'a> {
+    /// Reads the revision from the current directory. `None` if it no longer runs, or the directory does not answer.
     async fn begin(
         deployments: &'a Deployments,
         machines: &'a Machines,
@@ -148,12 +151,12 @@ impl<'a> Run<'a> {
         let number = self.revision.number;
         tracing::info!(project, number, "this host drives a revision");
         let changes = self.progress.subscribe();
-        let begun = self.revision.progress.clone().unwrap_or_default();
+        let initial_progress = self.revision.progress.clone().unwrap_or_default();
         // One call may take that long, as when it waits for a migration.
-        let patience = self.by.host.settings.requests.timeout_max.saturating_mul(2);
+        let call_timeout = self.by.host.settings.requests.timeout_max.saturating_mul(2);
         let mut end = tokio::select! {
             biased;
-            end = drive(self, begun, patience) => end,
+            end = drive(self, initial_progress, call_timeout) => end,
             never = self.keep_reporting(changes) => match never {},
         };
         if end.state() == revision_progress::State::Done {
@@ -218,6 +221,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Decrypts the revision's hidden values. Reads the key file again if a key is missing.
     async fn values(&self) -> Result<Vec<HiddenValue>, Refusal> {
         let mut keys = self.deployments.keys.current();
         if self.sealed.iter().any(|rule| unseal(&keys, rule).is_err()) {
@@ -252,7 +256,7 @@ impl Driver for Run<'_> {
         let given = self.values().await?;
         let state = self.by.host.directory.current();
         let keys = self.deployments.keys.current();
-        self.by.change_rules(rebinding((&state, &keys), (&target, &name), destinations, &given)?).await?;
+        self.by.change_rules(rebinding(&state, &keys, &target, &name, destinations, &given)?).await?;
         Ok(None)
     }
 
@@ -267,10 +271,13 @@ impl Driver for Run<'_> {
     }
 }
 
-/// The machines of a revision that the previous one has left unfinished: its named ones if it has failed, or else those that it
-/// owes. A change of that revision may be under way, and no step would raise the fence if the machine still has the wanted state.
+/// The machines of `revision` whose fences must be raised first, because earlier revisions have left them unfinished:
+/// the named machines of a failed revision, and those that a finished one owes.
+///
+/// A change of the earlier revision may still be on its way to such a machine. If the machine already has the wanted
+/// state, no step of this revision would raise its fence, and the late change would be applied.
 fn unfenced(revision: &Revision, history: &[Revision]) -> Vec<String> {
-    let covers = |selectors: &[String], name: &str| selectors.iter().any(|own| Selector(own).covers(name));
+    let covers = |selectors: &[String], name: &str| selectors.iter().any(|selector| Selector(selector).covers(name));
     let mut unfinished = BTreeSet::<String>::new();
     for earlier in history.iter().rev().filter(|one| one.number < revision.number) {
         let selectors = machines_of(earlier);

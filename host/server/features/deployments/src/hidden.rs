@@ -1,8 +1,8 @@
-//! The values of a revision that the cluster never shows. Owns that a hash helps nobody to guess one, and that no log has a secret
-//! in the clear.
+//! The values of a revision that the cluster never shows, such as secrets. A revision has only their hashes, which help
+//! nobody to guess a value, and no log has a secret in the clear.
 //!
-//! A hash is `KEY:DIGITS`, with the id of a key of `secrets.key_file`. All hashes of a revision have the same key. Webhooks also
-//! work without that file: their hashes then have no key, and no reply has them.
+//! A hash is `KEY:DIGITS`, with the id of a key of `secrets.key_file`. All hashes of a revision have the same key.
+//! Webhooks also work without that file: their hashes then have no key, and no reply has them.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ fn hashes(revision: &mut Revision) -> impl Iterator<Item = &mut String> {
     })
 }
 
-/// A revision for a reply.
+/// A revision for a reply: without the hashes that have no key, against which a client could test guesses.
 pub fn for_reply(mut revision: Revision) -> Revision {
     hashes(&mut revision).filter(|hash| hash.starts_with(NO_KEY)).for_each(String::clear);
     revision
@@ -90,7 +90,8 @@ impl<'p> Hasher<'p> {
     }
 }
 
-/// A value in the form in which the directory keeps it for the driver, and afterward: a secret is encrypted, a webhook is not.
+/// A value in the form in which the directory keeps it for the driver, and afterward: a secret is encrypted, a webhook
+/// is not.
 pub fn seal(keys: &Keys, hidden: &HiddenValue) -> Result<Rule, Refusal> {
     // No request goes to such a destination, so the record cannot pass for a secret's.
     let destinations = vec![hidden.kind().as_str_name().to_owned()];
@@ -117,22 +118,25 @@ pub fn is_of_secret(value: &HiddenValue, machines: &str, name: &str) -> bool {
     value.kind() == Kind::Secret && value.machines == machines && value.name == name
 }
 
-/// The command that gives a secret other destinations, unless an operator replaces it first. A further one needs its value among
-/// the `given` ones: otherwise a deployment could send a secret to an author who does not know it.
+/// The command that gives a secret other destinations, unless an operator replaces the secret first. Adding a
+/// destination needs the secret's value among the `given` ones. Otherwise a deployment could send a secret to an author
+/// who does not know it.
 pub fn rebinding(
-    (state, keys): (&State, &Keys),
-    (machines, name): (&str, &str),
+    state: &State,
+    keys: &Keys,
+    machines: &str,
+    name: &str,
     destinations: Vec<String>,
     given: &[HiddenValue],
 ) -> Result<ChangeRules, Refusal> {
-    let all = state.rules_for_operators(RuleKind::Secret, None);
-    let old = all.into_iter().find(|one| one.machines == machines && one.name == name);
+    let secrets = state.rules_for_operators(RuleKind::Secret, None);
+    let old = secrets.into_iter().find(|one| one.machines == machines && one.name == name);
     let old = old.ok_or_else(|| Refusal::new(Cause::NoSuchTarget, "the secret has just been removed"))?;
     let value = decrypt(keys, old)?;
     // Digests, so that the time of the comparison says nothing about the value.
     let offered = given.iter().find(|one| is_of_secret(one, machines, name));
-    let is_known = offered.is_some_and(|one| Digest::of(one.value.as_bytes()) == Digest::of(value.as_bytes()));
-    if !is_known && destinations.iter().any(|new| !old.destinations.contains(new)) {
+    let knows_value = offered.is_some_and(|one| Digest::of(one.value.as_bytes()) == Digest::of(value.as_bytes()));
+    if !knows_value && destinations.iter().any(|new| !old.destinations.contains(new)) {
         let flags: String = destinations.iter().flat_map(|one| [" --destination '", one.as_str(), "'"]).collect();
         let message = format!(
             "it has other destinations, and a new one needs its present value: put that into its variable, or run \
@@ -203,7 +207,7 @@ mod tests {
         let set = ChangeRules { kind: RuleKind::Secret.into(), machines: "shop".into(), put, ..ChangeRules::default() };
         state.try_command(Body::ChangeRules(set)).unwrap();
         let kept = |to: &str, given: &str| {
-            let change = rebinding((&state, &keys), ("shop", "pay"), vec![to.to_owned()], &[secret(given)]).ok()?;
+            let change = rebinding(&state, &keys, "shop", "pay", vec![to.to_owned()], &[secret(given)]).ok()?;
             keys.decrypt(&change.put[0])
         };
         assert_eq!(kept("https://a", "a guess").as_deref(), Some("the value"));

@@ -1,6 +1,6 @@
-//! The revisions of projects (docs/modules/projects.md). Any host checks a new one and has the directory store it, and the
-//! directory's leader deploys it. Both call this host's own API through `telegraft-deployer`. This crate keeps no state that a new
-//! leader would need.
+//! The revisions of projects (docs/modules/projects.md). Any host checks a new one and has the directory store it, and
+//! the directory's leader deploys it. Both call this host's own API through `telegraft-deployer`. This crate keeps no
+//! state that a new leader would need.
 //!
 //! | file | owns |
 //! |---|---|
@@ -12,7 +12,7 @@
 //! | `driver` | the running revisions, on the directory's leader |
 //! | `catching_up` | the machines that a revision still owes, on the directory's leader |
 //! | `cancellation` | an operator's order to end a revision |
-//! | `shown` | lists, drift and warnings |
+//! | `reports` | lists, drift and warnings |
 
 #![deny(unsafe_code)]
 
@@ -47,7 +47,7 @@ impl Deployments {
                 _ = stopped.changed() => {}
                 () = driver::drive_revisions(&self, &machines) => {}
             }
-            // The services hold this feature.
+            // The API's services hold this feature, so keeping the API here would be a reference cycle.
             *self.own_api.lock() = None;
         });
     }

@@ -1,4 +1,5 @@
-//! The calls that this host makes to itself. The API lies above the features, so it is handed in when the host begins to serve.
+//! The calls that this host makes to itself. The API lies above the features, so it is handed in when the host begins
+//! to serve.
 
 use std::sync::Arc;
 

@@ -8,7 +8,9 @@ use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
     internal::RuleKind,
-    v1::{DeployPlan, ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State as Standing},
+    v1::{
+        DeployPlan, ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State as RevisionState,
+    },
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -26,30 +28,37 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum length of a name that a refusal repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
-/// Lists the revisions of a project.
-pub async fn list(machines: &Machines, by: &Requester<'_>, asked: ListRevisions) -> Result<RevisionList, Refusal> {
-    let ListRevisions { project, number, known, since } = asked;
-    let deadline = by.deadline();
-    by.require_feature(ClusterFeature::Revisions, "revisions").await?;
+/// Lists the revisions of a project. While the revision `number` runs with the progress that the caller already knows,
+/// this is a long poll: it first waits a few seconds for a change.
+pub async fn list(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: ListRevisions,
+) -> Result<RevisionList, Refusal> {
+    let ListRevisions { project, number, known, since } = request;
+    let deadline = requester.deadline();
+    requester.require_feature(ClusterFeature::Revisions, "revisions").await?;
     machines.current_directory(deadline).await?;
     let has_news = |state: &State| {
         !state.is_running(&project, number) || state.revision(&project, number).is_none_or(|one| one.progress != known)
     };
     let wait = WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
-    by.host.directory.until(Instant::now() + wait, has_news).await;
-    let _turn = by.host.ports.bounds.begin_inspection().await?;
-    block_in_place(|| listed(&by.host.directory.current(), &project, number, since))
+    requester.host.directory.until(Instant::now() + wait, has_news).await;
+    let _permit = requester.host.ports.bounds.begin_inspection().await?;
+    block_in_place(|| listed(&requester.host.directory.current(), &project, number, since))
 }
 
+/// The revision `number`, or all if that is 0. Each has its differences from the revision `since`, or from its
+/// predecessor if that is 0.
 fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<RevisionList, Refusal> {
-    // Before they are compared, because differences quote hashes.
-    let all: Vec<Revision> = state.revisions(project).into_iter().map(for_reply).collect();
-    let base = all.iter().find(|one| one.number == since);
+    // The hashes without a key are removed before the comparison, because differences quote hashes.
+    let revisions: Vec<Revision> = state.revisions(project).into_iter().map(for_reply).collect();
+    let base = revisions.iter().find(|one| one.number == since);
     if since != 0 && base.is_none() {
         return Err(missing(&format!("revision {since}"), project));
     }
-    let shown = |revision: &Revision| {
-        let before = base.or_else(|| all.iter().find(|one| one.number < revision.number));
+    let with_differences = |revision: &Revision| {
+        let before = base.or_else(|| revisions.iter().find(|one| one.number < revision.number));
         // What came before the oldest one that is kept is unknown.
         let differences = match before {
             Some(before) => differences(before, revision),
@@ -59,9 +68,9 @@ fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<Revis
         Revision { differences, ..revision.clone() }
     };
     Ok(RevisionList {
-        revisions: all.iter().filter(|one| number == 0 || one.number == number).map(shown).collect(),
+        revisions: revisions.iter().filter(|one| number == 0 || one.number == number).map(with_differences).collect(),
         served: state.project(project).map_or(0, |record| record.revision),
-        rollback_to: rollback_target(&all),
+        rollback_to: rollback_target(&revisions),
     })
 }
 
@@ -73,11 +82,11 @@ fn missing(what: &str, project: &str) -> Refusal {
 pub async fn drift(
     deployments: &Deployments,
     machines: &Machines,
-    by: &Requester<'_>,
+    requester: &Requester<'_>,
     project: &str,
 ) -> Result<DeployPlan, Refusal> {
-    by.require_feature(ClusterFeature::Revisions, "revisions").await?;
-    let state = machines.current_directory(by.deadline()).await?;
+    requester.require_feature(ClusterFeature::Revisions, "revisions").await?;
+    let state = machines.current_directory(requester.deadline()).await?;
     let history = state.revisions(project);
     let newest = history.first().ok_or_else(|| missing("revision", project))?;
     // The caller need not be allowed to list roles and grants: the steps name only those of the project.
@@ -94,14 +103,14 @@ pub async fn drift(
         }
         observed.deferred.insert(name);
     }
-    let observed = hasher.add_hashes(observed, by.host, newest);
+    let observed = hasher.add_hashes(observed, requester.host, newest);
     let plan = block_in_place(|| telegraft_deploy::drift(newest, &history, &observed));
     Ok(DeployPlan { revision: Some(for_reply(newest.clone())), ..plan.shown() })
 }
 
 /// Whether a revision has deferred a machine, and has not reached it since.
 fn has_not_reached(revision: &Revision, machine: &str) -> bool {
-    if revision.progress.as_ref().is_some_and(|progress| progress.state() == Standing::Done) {
+    if revision.progress.as_ref().is_some_and(|progress| progress.state() == RevisionState::Done) {
         owed_machines(revision).any(|owed| owed == machine)
     } else {
         revision.deferred.iter().any(|deferred| deferred == machine)
@@ -114,11 +123,13 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
         let number = state.last_revision(project);
         let progress = state.revision(project, number)?.progress?;
         let what = match progress.state() {
-            Standing::Running => "waits",
-            Standing::Done if state.is_owing(project, number) => return Some(debt_warning(project, number, &progress)),
-            Standing::Failed if progress.canceled => "has ended",
-            Standing::Failed => "has failed",
-            Standing::Done | Standing::Unspecified => return None,
+            RevisionState::Running => "waits",
+            RevisionState::Done if state.is_owing(project, number) => {
+                return Some(debt_warning(project, number, &progress));
+            }
+            RevisionState::Failed if progress.canceled => "has ended",
+            RevisionState::Failed => "has failed",
+            RevisionState::Done | RevisionState::Unspecified => return None,
         };
         let done = progress.steps_done;
         let all = progress.steps;
@@ -135,10 +146,11 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
     warnings
 }
 
+/// A warning if a failed or canceled revision has ended the attempts to reach deferred machines that still exist.
 fn left_behind_warning(state: &State, project: &str) -> Option<String> {
     // Reading all revisions is slow, and the newest one of most projects shows that there is nothing to find.
     let progress = state.revision(project, state.last_revision(project))?.progress?;
-    if progress.state() != Standing::Failed && !progress.canceled {
+    if progress.state() != RevisionState::Failed && !progress.canceled {
         return None;
     }
     let mut names = machines_left_behind(&state.revisions(project));

@@ -1,5 +1,6 @@
-//! The way from a request to a stored revision. Owns its permissions: the driver is never refused, so the author must have all
-//! that any later plan may need. The API has checked `access` for the whole cluster, and the observations check `inspect`.
+//! The way from a request to a stored revision. All permissions are checked here: the driver is never refused, so the
+//! author must have every permission that any later plan may need. The API has checked `access` for the whole cluster,
+//! and the observations check `inspect`.
 
 use prost::Message as _;
 use telegraft_deploy::{Change, Derived, Observed, Plan, derive, draft, machines_of};
@@ -23,7 +24,8 @@ use crate::{
     uploads,
 };
 
-/// Maximum size of a request's hidden values, in bytes. They share an entry of 1 MiB with the revision and what it owns.
+/// Maximum size of a request's hidden values, in bytes. They share an entry of 1 MiB with the revision and what it
+/// owns.
 const VALUES_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of unreachable machines whose failures a refusal quotes. Its advice names all.
@@ -39,7 +41,7 @@ pub struct Submission<'a> {
     pub by: Requester<'a>,
     /// Says why the API would refuse a project's record.
     pub check_record: fn(&HostState, &Project) -> Result<(), String>,
-    /// Takes what is being checked, for people.
+    /// Reports to the client what is being checked now.
     pub tell: &'a (dyn Fn(String) + Sync),
 }
 
@@ -55,35 +57,37 @@ fn oversized(project: &Project, bytes_max: u64) -> Vec<String> {
 
 impl Submission<'_> {
     /// Checks the revision that is asked for, and has the directory store it. Returns its plan.
-    pub async fn run(self, mut asked: DeployProject) -> Result<DeployPlan, Refusal> {
+    pub async fn run(self, mut request: DeployProject) -> Result<DeployPlan, Refusal> {
         self.by.require_feature(ClusterFeature::Revisions, "revisions").await?;
-        if asked.values.iter().map(HiddenValue::encoded_len).sum::<usize>() > VALUES_BYTES_MAX {
-            let most = VALUES_BYTES_MAX >> 10;
+        if request.values.iter().map(HiddenValue::encoded_len).sum::<usize>() > VALUES_BYTES_MAX {
+            let kib_max = VALUES_BYTES_MAX >> 10;
             return Err(Refusal::bad_call(format!(
-                "a deployment brings at most {most} KiB of secrets: use `telegraft secret set`"
+                "a deployment brings at most {kib_max} KiB of secrets: use `telegraft secret set`"
             )));
         }
-        if !asked.defer.is_empty() {
+        if !request.defer.is_empty() {
             self.by.require_feature(ClusterFeature::Deferrals, "deferred machines").await?;
         }
-        if let Err(obstacle) = block_in_place(|| checks::normalize(&mut asked)) {
+        if let Err(obstacle) = block_in_place(|| checks::normalize(&mut request)) {
             return Ok(stopped_by(obstacle));
         }
         loop {
-            let history = self.history(&asked.project).await?;
-            if let Some(same) = history.iter().find(|one| one.id != 0 && one.id == asked.id) {
-                return Ok(DeployPlan { revision: Some(for_reply(same.clone())), ..DeployPlan::default() });
+            let history = self.history(&request.project).await?;
+            // A request that is repeated has the id of the revision that it has already created.
+            if let Some(repeated) = history.iter().find(|one| one.id != 0 && one.id == request.id) {
+                return Ok(DeployPlan { revision: Some(for_reply(repeated.clone())), ..DeployPlan::default() });
             }
-            let drafted = block_in_place(|| draft(&asked, &history))
+            let drafted = block_in_place(|| draft(&request, &history))
                 .map_err(|refused| Refusal::rejected(Rejection::module(refused.code(), refused.to_string())))?;
-            let checked = Box::pin(self.check(&asked, drafted, &history)).await;
-            // The checks may have seen the steps of another revision. The next round refuses this one, or finds that it is the same.
-            if self.history(&asked.project).await?.first() != history.first() {
+            let checked = Box::pin(self.check(&request, drafted, &history)).await;
+            // If another revision was submitted meanwhile, the checks may have seen its steps. The next round then
+            // refuses this request, or finds that it is the same revision.
+            if self.history(&request.project).await?.first() != history.first() {
                 continue;
             }
             return match checked {
                 Err(refusal) if refusal.cause == Cause::Halted => Ok(stopped_by(refusal.told())),
-                checked => self.store(asked, checked?).await,
+                checked => self.store(request, checked?).await,
             };
         }
     }
@@ -92,27 +96,29 @@ impl Submission<'_> {
         Ok(self.machines.current_directory(self.by.deadline()).await?.revisions(project))
     }
 
+    /// Plans the drafted revision against the cluster, rehearses the steps on a copy of the directory, and makes dry
+    /// runs. What would fail becomes an obstacle of the plan.
     async fn check(
         &self,
-        asked: &DeployProject,
+        request: &DeployProject,
         mut drafted: Revision,
         history: &[Revision],
     ) -> Result<Derived, Refusal> {
         let host = self.by.host;
         let api = self.deployments.api(self.by.who.clone())?.deferring(drafted.deferred.clone());
         self.permit(&drafted)?;
-        if asked.manifest.is_some() {
+        if request.manifest.is_some() {
             self.describe_modules(&mut drafted, history).await?;
         }
-        let has_values = !asked.values.is_empty();
+        let has_values = !request.values.is_empty();
         let keys = if has_values { self.deployments.keys.fresh().await? } else { self.deployments.keys.current() };
-        let hasher = Hasher::new(keys.clone(), &asked.project, asked.manifest.is_none().then_some(&drafted));
+        let hasher = Hasher::new(keys.clone(), &request.project, request.manifest.is_none().then_some(&drafted));
         (self.tell)("comparing the project with the cluster".to_owned());
-        let observation = api.observe_reachable(&asked.project, &machines_of(&drafted)).await;
+        let observation = api.observe_reachable(&request.project, &machines_of(&drafted)).await;
         let observation = observation.map_err(|status| refusals::of_status(&status))?;
         if let Some(first_failure) = observation.unreachable.values().next() {
             // Older clients tell by the code that a later attempt may succeed.
-            if !asked.list_unreachable {
+            if !request.list_unreachable {
                 return Err(refusals::of_status(first_failure));
             }
             let plan = out_of_reach(&observation);
@@ -120,15 +126,19 @@ impl Submission<'_> {
         }
         let observed = hasher.add_hashes(observation.observed, host, &drafted);
         let mut derived = block_in_place(|| {
-            let mut derived =
-                derive(drafted, history, &observed, &asked.values, &|kind, value| hasher.hash(kind, value.as_bytes()));
+            let mut derived = derive(drafted, history, &observed, &request.values, &|kind, value| {
+                hasher.hash(kind, value.as_bytes())
+            });
             let plan = &mut derived.plan;
-            checks::rehearse(plan, State::clone(&host.directory.current()), &keys, &asked.values);
+            checks::rehearse(plan, State::clone(&host.directory.current()), &keys, &request.values);
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();
             plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
             plan.notes.extend(oversized(&plan.record, host.settings.requests.payload_bytes_max));
-            plan.notes.extend(self.held(&observed).filter(|_| !plan.steps.is_empty()));
+            let held_note = self.held(&observed);
+            if !plan.steps.is_empty() {
+                plan.notes.extend(held_note);
+            }
             derived
         });
         self.check_prefixes(&derived.plan).await?;
@@ -139,17 +149,19 @@ impl Submission<'_> {
             never = uploads::keep(&self.by, revision) => match never {},
         };
         tried.map_err(|status| refusals::of_status(&status))?;
-        derived.plan.judge(asked);
+        derived.plan.judge(request);
         Ok(derived)
     }
 
+    /// Refuses an author who may not change the modules and the machines that the revision names.
     fn permit(&self, revision: &Revision) -> Result<(), Refusal> {
         let state = self.by.host.directory.current();
-        for own in machines_of(revision) {
-            self.by.permit(Permission::Modules, &own)?;
-            self.by.permit(Permission::Machines, &own)?;
+        for selector in machines_of(revision) {
+            self.by.permit(Permission::Modules, &selector)?;
+            self.by.permit(Permission::Machines, &selector)?;
             // A rollout that is resumed also changes the machines which it has followed to other names.
-            for open in state.rollouts.values().filter(|one| one.is_open() && Selector(&own).covers(&one.machines)) {
+            for open in state.rollouts.values().filter(|one| one.is_open() && Selector(&selector).covers(&one.machines))
+            {
                 state.outside_prefix(open).try_for_each(|one| self.by.permit(Permission::Modules, &one.name))?;
             }
         }
@@ -168,7 +180,7 @@ impl Submission<'_> {
                 (known.name, known.version, known.schema)
             } else {
                 let found =
-                    cluster::find(self.machines, self.machines.compiler(), &self.by, (&module.digest, &entry.machines))
+                    cluster::find(self.machines, self.machines.compiler(), &self.by, &module.digest, &entry.machines)
                         .await?;
                 (found.name, found.version, found.schema)
             };
@@ -176,7 +188,7 @@ impl Submission<'_> {
         Ok(())
     }
 
-    /// Checks the steps for prefixes. These take only a signed module, also if their machines have had it before.
+    /// Checks the steps for prefixes. They need a signed module, even if their machines have had that module before.
     async fn check_prefixes(&self, plan: &Plan) -> Result<(), Refusal> {
         let has_signers = self.by.host.directory.current().access_for_operators(AccessKind::Signer).count() > 0;
         for step in &plan.steps {
@@ -184,9 +196,9 @@ impl Submission<'_> {
                 Change::RollOut(StartRollout { digest, .. }) | Change::Template(SetTemplate { module: digest, .. })
                     if has_signers && !digest.is_empty() =>
                 {
-                    cluster::find(self.machines, self.machines.compiler(), &self.by, (digest, &step.target)).await?;
+                    cluster::find(self.machines, self.machines.compiler(), &self.by, digest, &step.target).await?;
                 }
-                // It may be one for machines that have left the project.
+                // The rollout may be for machines that have left the project, which no earlier check has covered.
                 Change::CancelRollout(_) => self.by.permit(Permission::Modules, &step.target)?,
                 _ => {}
             }
@@ -203,26 +215,30 @@ impl Submission<'_> {
         ))
     }
 
-    async fn store(&self, asked: DeployProject, derived: Derived) -> Result<DeployPlan, Refusal> {
+    /// Has the directory store the revision, unless the plan has obstacles, nothing has changed, or this is a dry run.
+    async fn store(&self, request: DeployProject, derived: Derived) -> Result<DeployPlan, Refusal> {
         let Derived { mut revision, plan, mut values, is_new } = derived;
         let shown = plan.shown();
         if !plan.obstacles.is_empty() {
             return Ok(shown);
         }
-        if is_new && !asked.dry_run {
+        if is_new && !request.dry_run {
             let now_us = self.by.host.clock.now_us();
-            (revision.author, revision.submitted_us) = (self.by.who.actor().unwrap_or_default().principal, now_us);
+            revision.author = self.by.who.actor().unwrap_or_default().principal;
+            revision.submitted_us = now_us;
             let progress = revision.progress.get_or_insert_default();
-            (progress.steps, progress.changed_us) = (u32::try_from(plan.steps.len()).unwrap_or(u32::MAX), now_us);
+            progress.steps = u32::try_from(plan.steps.len()).unwrap_or(u32::MAX);
+            progress.changed_us = now_us;
+            // The driver needs a secret's value to give the secret a new destination.
             for step in &plan.steps {
                 if let Change::SecretDestinations(name, _) = &step.change {
-                    values.extend(asked.values.iter().find(|one| is_of_secret(one, &step.target, name)).cloned());
+                    values.extend(request.values.iter().find(|one| is_of_secret(one, &step.target, name)).cloned());
                 }
             }
             let keys = self.deployments.keys.current();
             let submitted = SubmitRevision {
-                project: asked.project,
-                expected: asked.expected,
+                project: request.project,
+                expected: request.expected,
                 revision: revision.encode_to_vec().into(),
                 owned: plan.claim.owned,
                 sealed: values.iter().map(|value| seal(&keys, value)).collect::<Result<_, _>>()?,

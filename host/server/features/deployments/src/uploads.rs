@@ -1,5 +1,5 @@
-//! Keeps the modules and the page of a revision that is not stored yet. The cluster removes an unused upload after some minutes,
-//! and the dry runs on many machines may take hours.
+//! Keeps the modules and the page of a revision that is not stored yet. The cluster removes an unused upload after some
+//! minutes, and the dry runs on many machines may take hours.
 
 use std::convert::Infallible;
 
@@ -12,22 +12,23 @@ use telegraft_proto::{
 };
 use telegraft_server_cluster::requester::Requester;
 
-/// Ends each retirement of a revision's files, until this is dropped. The caller must be allowed to use them.
-pub async fn keep(by: &Requester<'_>, revision: &Revision) -> Infallible {
+/// Renews the revision's uploads whenever the cluster has retired them as unused, until this future is dropped. The
+/// caller must be allowed to use them.
+pub async fn keep(requester: &Requester<'_>, revision: &Revision) -> Infallible {
     let deployment = revision.manifest.as_ref().and_then(|manifest| manifest.deployment.clone()).unwrap_or_default();
     loop {
-        // A retired file stays for four times as long, so a renewal may fail.
-        tokio::time::sleep(by.host.settings.requests.timeout_max / 2).await;
-        let due = renewals(&by.host.directory.current(), &deployment);
+        // A retired file is removed only after four times this interval, so a failed renewal is retried in time.
+        tokio::time::sleep(requester.host.settings.requests.timeout_max / 2).await;
+        let due = renewals(&requester.host.directory.current(), &deployment);
         for renewal in due {
-            let _ = by.change_directory(renewal).await;
+            let _ = requester.change_directory(renewal).await;
         }
     }
 }
 
 /// The commands that let the retired files of a deployment count as just uploaded.
 fn renewals(state: &State, Deployment { modules, page, .. }: &Deployment) -> Vec<Body> {
-    // An upload needs some prefix.
+    // An upload is recorded for a prefix. The page has none of its own, so it takes that of the first module.
     let page = modules.first().map(|first| (&first.machines, page));
     let files = modules.iter().map(|module| (&module.machines, &module.digest)).chain(page);
     let due = files.filter_map(|(machines, digest)| {
