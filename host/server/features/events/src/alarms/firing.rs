@@ -1,7 +1,8 @@
-//! Proposes the entries that fire a machine's alarms, while this host leads. Owns when they are proposed, and how many at once.
+//! Proposes the entries that fire a machine's alarms, while this host leads. They are proposed in rounds, whose size
+//! adapts.
 //!
-//! The machine decides which alarm an entry fires, if any. So nothing here can make an alarm fire early or twice, only late.
-//! Results of calls whose handlers have failed are retried in the same way.
+//! The machine decides which alarm an entry fires, if any. So nothing here can make an alarm fire early or twice, only
+//! late. Results of calls whose handlers have failed are retried in the same way.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,10 +22,11 @@ use tokio::sync::watch;
 
 use super::next::Due;
 
-/// Maximum number of entries in one round. The next round begins when all are applied, so a client's write never waits behind
-/// more than these.
+/// Maximum number of entries in one round. The next round begins when all are applied, so a client's write never waits
+/// behind more than these.
 const ROUND_ENTRIES_MAX: u64 = 64;
-/// Time for applying a round above which the next one is smaller. It bounds a write's wait if a module's alarms are slow.
+/// Time for applying a round above which the next one is smaller. It bounds a write's wait if a module's alarms are
+/// slow.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
 /// Shortest and longest pause after a round that has had no effect, for example because the disk is full.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
@@ -89,20 +91,19 @@ impl Firing {
 
     /// Proposes rounds of entries until no alarm is due, or this host cannot propose.
     async fn fire_due(&self) {
-        let mut entries = 1;
+        let mut round_size = 1;
         let mut pauses = PAUSES;
         loop {
-            let Some(due) =
-                Due::of(&self.machine, self.hold).filter(|due| self.can_propose() && due.at_us <= self.now_us())
-            else {
+            let Some(due) = Due::of(&self.machine, self.hold) else { return };
+            if !self.can_propose() || due.at_us > self.now_us() {
                 return;
-            };
-            entries = entries.min(due.count).max(1);
+            }
+            round_size = round_size.min(due.count).max(1);
             let before_us = self.group.positions.apply_us.get();
-            let attempts = join_all((0..entries).map(|_| self.fire_one(due.is_result))).await;
+            let attempts = join_all((0..round_size).map(|_| self.fire_one(due.is_result))).await;
             let attempts = attempts.into_iter().filter(|was_attempted| *was_attempted).count() as u64;
             let time = Duration::from_micros(self.group.positions.apply_us.get().saturating_sub(before_us));
-            entries = next_round(entries, attempts, time);
+            round_size = next_round(round_size, attempts, time);
             if attempts > 0 {
                 pauses.reset();
             } else {
@@ -130,10 +131,11 @@ impl Firing {
     }
 }
 
-/// The size of the round after one of `entries`, of which `attempts` have found an alarm, and which took `time` to apply.
+/// The size of the round after one of `entries`, of which `attempts` have found an alarm, and which took `time` to
+/// apply.
 ///
-/// How many alarms are due is not known, since counting them would read the database. So rounds double, and the entries that
-/// find no alarm at the end are fewer than those that have found one.
+/// How many alarms are due is not known, since counting them would read the database. So rounds double, and the entries
+/// that find no alarm at the end are fewer than those that have found one.
 fn next_round(entries: u64, attempts: u64, time: Duration) -> u64 {
     if attempts < entries {
         1

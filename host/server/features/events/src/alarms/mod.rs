@@ -1,5 +1,5 @@
-//! The alarms that modules have set. Owns when the earliest one is due (`next`), the entries that fire them (`firing`), and
-//! the `requests` of operators.
+//! The alarms that modules have set. `next` publishes when the earliest one is due, `firing` proposes the entries that
+//! fire them, and `requests` answers operators.
 
 mod firing;
 mod next;
@@ -79,7 +79,8 @@ impl Feature for Alarms {
 
     fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
         let alarms = machine.reader.alarm_summary();
-        let next_us = alarms.next_us.filter(|_| held(machine) == 0);
+        let is_held = alarms.next_us.is_some() && held(machine) > 0;
+        let next_us = if is_held { None } else { alarms.next_us };
         let late_us = next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
         vec![
             ("module_alarms", "Alarms that have not fired, including the parked ones.", alarms.count),

@@ -1,5 +1,5 @@
-//! When a machine's earliest alarm is due, or a result of a call that its handler has not taken yet. The machine's task publishes
-//! it, and `firing` waits for it.
+//! When a machine's earliest alarm is due, or a result of a call that its handler has not taken yet. The machine's task
+//! publishes it, and `firing` waits for it.
 
 use telegraft_machine::MachineReader;
 use telegraft_server_cluster::machines::hold::{Activity, Hold};
@@ -21,11 +21,12 @@ impl Due {
     pub fn of(machine: &MachineReader, hold: Hold) -> Option<Self> {
         let alarms = machine.alarm_summary();
         let calls = machine.call_totals();
-        let alarm = alarms.next_us.filter(|_| !hold.stops(Activity::Alarms, &calls)).map(|at_us| Self {
-            at_us,
-            is_result: false,
-            count: alarms.count.saturating_sub(alarms.parked),
-        });
+        let alarm = match alarms.next_us {
+            Some(at_us) if !hold.stops(Activity::Alarms, &calls) => {
+                Some(Self { at_us, is_result: false, count: alarms.count.saturating_sub(alarms.parked) })
+            }
+            _ => None,
+        };
         let result = calls.next_us.map(|at_us| Self {
             at_us,
             is_result: true,

@@ -1,4 +1,4 @@
-//! What operators do with a machine's alarms: they list, retry and cancel them. Owns the tokens of pages.
+//! What operators do with a machine's alarms: they list, retry and cancel them. Lists come in pages.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,7 +13,8 @@ use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{machines::named::Named, requester::Requester};
 use telegraft_server_replica::routing::reads::read_blocking;
 
-/// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their payloads.
+/// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their
+/// payloads.
 pub const PAGE: usize = 100;
 pub const PAGE_MAX: usize = 1_000;
 /// Size at which a page ends early, in bytes. Most clients accept messages of 4 MiB.
@@ -24,31 +25,36 @@ const NAME_BYTES_MAX: usize = 256;
 const PARKED: &str = "parked";
 
 /// A page of at most `limit` alarms.
-pub async fn list(calls: &Named, by: &Requester<'_>, asked: ListAlarms, limit: usize) -> Result<AlarmList, Refusal> {
-    let after = begin_of_page(&asked.page_token, asked.only_parked)?;
-    calls.check_not_halted()?;
-    let _turn = by.host.ports.bounds.begin_inspection().await?;
-    let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
-    list.held = calls.call_summary().alarms_held;
+pub async fn list(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ListAlarms,
+    limit: usize,
+) -> Result<AlarmList, Refusal> {
+    let after = begin_of_page(&request.page_token, request.only_parked)?;
+    machine.check_not_halted()?;
+    let _permit = requester.host.ports.bounds.begin_inspection().await?;
+    let mut list = read_blocking(|| page(&machine.reader, after, limit))?;
+    list.held = machine.call_summary().alarms_held;
     // Payloads are the module's data.
-    if !by.who.may(by.host, Permission::Sql, &asked.machine) {
+    if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
         list.alarms.iter_mut().for_each(|alarm| alarm.payload = Bytes::new());
     }
     Ok(list)
 }
 
 /// Retries or cancels an alarm, or all parked ones.
-pub async fn change(calls: &Named, by: &Requester<'_>, asked: ChangeAlarm) -> Result<ChangedAlarm, Refusal> {
-    let ChangeAlarm { machine, name, cancel } = asked;
+pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeAlarm) -> Result<ChangedAlarm, Refusal> {
+    let ChangeAlarm { machine: machine_name, name, cancel } = request;
     if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
         let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
         return Err(Refusal::bad_call(message));
     }
-    calls.check_not_halted()?;
+    machine.check_not_halted()?;
     let action = if cancel { "alarm.cancel" } else { "alarm.retry" };
     let detail = if name.is_empty() { "all parked alarms".to_owned() } else { format!("the alarm {name}") };
-    let submitted = calls.change(Body::ChangeAlarms(ChangeAlarms { name, cancel }), by.deadline());
-    let (index, reply) = by.audited(action, &machine, &detail, submitted).await?;
+    let submitted = machine.change(Body::ChangeAlarms(ChangeAlarms { name, cancel }), requester.deadline());
+    let (index, reply) = requester.audited(action, &machine_name, &detail, submitted).await?;
     let changed = ChangedAlarm::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     Ok(ChangedAlarm { index, ..changed })
 }
@@ -59,10 +65,12 @@ fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<Al
     let mut bytes = 0;
     loop {
         // One more alarm shows whether there is another page.
-        let asked = (limit - list.alarms.len()).min(PAGE) + 1;
-        let (index, summary, alarms) = machine.list_alarms(&after, asked)?;
-        (list.index, list.count, list.parked) = (index, summary.count, summary.parked);
-        let is_last = alarms.len() < asked;
+        let wanted = (limit - list.alarms.len()).min(PAGE) + 1;
+        let (index, summary, alarms) = machine.list_alarms(&after, wanted)?;
+        list.index = index;
+        list.count = summary.count;
+        list.parked = summary.parked;
+        let is_last = alarms.len() < wanted;
         for alarm in alarms {
             if list.alarms.len() == limit || bytes >= PAGE_BYTES_MAX {
                 return Ok(AlarmList { next_page_token: token(&after), ..list });

@@ -48,7 +48,7 @@ pub struct Subscribers {
     /// How late their results were.
     pub(super) live_delays: Histogram,
     turns: Arc<Semaphore>,
-    /// For each lane.
+    /// One for each lane of live reads: the quick one and the slow one.
     pub(super) live_shares: [Share; 2],
 }
 
@@ -119,6 +119,7 @@ impl Subscribers {
 
     /// Admits a subscriber, or refuses it at `events.subscribers_max`.
     pub fn seat(self: &Arc<Self>, bounds: &Bounds) -> Result<Seat, Refusal> {
+        // Created first, so that dropping it undoes the increment if the subscriber is refused.
         let seat = Seat { of: self.clone(), selected_bytes: 0 };
         let max = self.settings.subscribers_max;
         if self.count.fetch_add(1, Relaxed) >= max {
@@ -140,12 +141,12 @@ impl Subscribers {
         Err(bounds.refuse(Bound::Subscribers, Cause::BadCall, message))
     }
 
-    /// Counts events for queues; `None` if there is no room.
+    /// Reserves memory for events in queues. `None` if there is no room.
     pub fn queue(self: &Arc<Self>, bytes: u64) -> Option<Queued> {
         let queued = Queued(self.clone(), bytes);
         HOST.count(Holder::Subscribers, bytes);
         let held = self.queued_bytes.fetch_add(bytes, Relaxed) + bytes + self.selected_bytes.load(Relaxed);
-        // Subscribers whose queues take nothing read their events from the database.
+        // Under memory pressure the queues get less. That loses nothing: subscribers then read from the database.
         let max = self.settings.memory_max / if HOST.pressure() >= Pressure::Wait { 4 } else { 1 };
         (held <= max).then_some(queued)
     }
@@ -158,12 +159,12 @@ impl Subscribers {
 
     /// Waits until a subscriber may read a database, and refuses it at the deadline.
     pub async fn turn_to_read(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Refusal> {
-        let Ok(Ok(turn)) = tokio::time::timeout_at(deadline.into(), self.turns.clone().acquire_owned()).await else {
+        let Ok(Ok(permit)) = tokio::time::timeout_at(deadline.into(), self.turns.clone().acquire_owned()).await else {
             let message = "too many subscribers read earlier events on this host: try again, or ask another host";
             return Err(Refusal::new(Cause::NotCaughtUp, message));
         };
         self.reads.fetch_add(1, Relaxed);
-        Ok(turn)
+        Ok(permit)
     }
 }
 
@@ -181,6 +182,7 @@ impl Seat {
         let bytes = texts.map(|text| (TOPIC_BYTES + 2 * text.len()) as u64).sum();
         let before = std::mem::replace(&mut self.selected_bytes, bytes);
         self.of.selected_bytes.fetch_sub(before, Relaxed);
+        // A selection that does not grow is always accepted.
         if self.of.selected_bytes.fetch_add(bytes, Relaxed) + bytes > memory_max / 2 && bytes > before {
             let max = format_size(memory_max);
             return Err(full(bounds, &format!("uses half of events.memory_max ({max}) for its subscribers' topics")));

@@ -16,7 +16,7 @@ pub struct SharedEntry {
     pub entry: Arc<EntryEvents>,
     /// The result of [`bytes_of`].
     pub bytes: u64,
-    /// Encodings by the number of the event and their form. `None` if the entry has one subscriber.
+    /// Encodings by the number of the event and their form. `None` if the entry has one subscriber, who needs no cache.
     encoded: Option<Mutex<HashMap<(u32, u32), Bytes>>>,
     _queued: Option<Queued>,
 }
@@ -35,7 +35,8 @@ impl SharedEntry {
         Arc::new(Self { entry, bytes, encoded, _queued: queued })
     }
 
-    /// Moves a subscription past this entry, and appends the events that it selects. Returns whether its topics have changed.
+    /// Moves a subscription past this entry, and appends the events that it selects. Returns whether its topics have
+    /// changed.
     pub fn deliver(self: &Arc<Self>, subscription: &mut Subscription, events: &mut Vec<Event>) -> bool {
         subscription.take(&self.entry, |position, _| events.push(Event { position, of: self.clone() }))
     }
@@ -74,8 +75,8 @@ impl Event {
         let Some(encoded) = &self.of.encoded else { return encode(self) };
         let key = (self.position.number, form);
         let lock = || encoded.lock();
-        let known = lock().get(&key).cloned();
-        known.unwrap_or_else(|| {
+        let cached = lock().get(&key).cloned();
+        cached.unwrap_or_else(|| {
             let new = encode(self);
             lock().insert(key, new.clone());
             new

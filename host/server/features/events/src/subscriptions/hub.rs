@@ -1,8 +1,9 @@
-//! [`Hub`]: the subscribers of one machine, and the entries that wait for each. The applying thread fills the queues before the
-//! entries' transaction is committed, so events force no commit, and an entry wakes only those who have selected one of its topics.
+//! [`Hub`]: the subscribers of one machine, and the entries that wait for each. The applying thread fills the queues
+//! before the entries' transaction is committed, so events force no commit, and an entry wakes only those who have
+//! selected one of its topics.
 //!
-//! The hub promises a subscriber all entries with its topics after the index that [`Hub::select`] has returned, until it reports
-//! a gap. Then the subscriber selects again, and reads the database up to the new index.
+//! The hub promises a subscriber all entries with its topics after the index that [`Hub::select`] has returned, until
+//! it reports a gap. Then the subscriber selects again, and reads the database up to the new index.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -93,7 +94,7 @@ impl Hub {
         let fence = hub.stored.reader.fence();
         hub.stored.reader.listen(Some(Box::new(move |range| match listening.upgrade() {
             Some(hub) if hub.stored.reader.fence() == fence => hub.hear(range),
-            // Permissions are for names.
+            // The subscribers' permissions were checked for the machine's name, which it is losing.
             Some(hub) => hub.close(ended(Cause::Resume, "the machine is being renamed, replaced or dropped")),
             None => {}
         })));
@@ -112,7 +113,8 @@ impl Hub {
         result
     }
 
-    /// Runs on the applying thread. It locks for one entry at a time, because the I/O threads wait meanwhile.
+    /// Queues the events of entries that were just applied. Runs on the applying thread. It locks for one entry at a
+    /// time, because the I/O threads wait meanwhile.
     fn hear(&self, range: &EventRange) {
         self.change(|state, woken| {
             if range.after != state.through {
@@ -167,7 +169,8 @@ impl Hub {
         self.state.lock().asking(id, &self.stored).map(drop)
     }
 
-    /// Takes a subscriber's next entries. At intervals it is ready without any.
+    /// Takes a subscriber's next entries. After a [sweep](Self::sweep) has marked it as due, this is ready even without
+    /// entries, so that the subscriber reports its progress.
     pub fn poll_take(&self, id: usize, context: &Context<'_>) -> Poll<Result<Taken, Refusal>> {
         let mut state = self.state.lock();
         let through = state.through;
@@ -208,7 +211,8 @@ impl Hub {
         })
     }
 
-    /// The listener is removed within the lock: as soon as others see that this hub is closed, the next one sets its own.
+    /// The listener is removed within the lock: as soon as others see that this hub is closed, the next one sets its
+    /// own.
     fn close_locked(&self, state: &mut State, why: Refusal, woken: &mut Vec<Waker>) {
         if state.closed.is_none() {
             state.closed = Some(why);
@@ -262,7 +266,8 @@ impl State {
         id
     }
 
-    /// The slot of a subscriber that asks for events, or the refusal that ends its subscription.
+    /// The slot of a subscriber that asks for events, or the refusal that ends its subscription. Restarts the time
+    /// after which the subscriber counts as too slow.
     fn asking(&mut self, id: usize, stored: &Stored) -> Result<&mut Slot, Refusal> {
         if let Some(why) = &self.closed {
             return Err(why.clone());
@@ -276,7 +281,7 @@ impl State {
         Ok(slot)
     }
 
-    /// Continues after entries that no queue has.
+    /// Continues at `index`, after entries that no queue has. All subscribers must read those from the database.
     fn skip_to(&mut self, index: Index, woken: &mut Vec<Waker>) {
         self.through = index;
         for slot in self.slots.iter_mut().flatten() {
@@ -292,6 +297,7 @@ impl State {
         if sets.is_empty() || self.closed.is_some() {
             return;
         }
+        // Several events of the entry may have the same topic, and so the same set of subscribers.
         sets.sort_unstable_by_key(|set| ptr::from_ref(*set));
         sets.dedup_by_key(|set| ptr::from_ref(*set));
         let host = &stored.host;
@@ -303,11 +309,13 @@ impl State {
         for id in sets.into_iter().flatten() {
             let Some(slot) = self.slots[*id].as_mut().filter(|slot| !slot.has_gap) else { continue };
             match &shared {
+                // The subscriber is in several of the sets, and has the entry already.
                 Some(shared) if slot.queue.back().is_some_and(|last| Arc::ptr_eq(last, shared)) => {}
                 Some(shared) if slot.bytes < host.settings.events.subscriber_bytes_max => {
                     slot.bytes += shared.bytes;
                     slot.queue.push_back(shared.clone());
                 }
+                // The host's memory or the subscriber's queue is full.
                 _ => slot.has_gap = true,
             }
             slot.waiting_since.get_or_insert(now);
@@ -319,7 +327,9 @@ impl State {
 impl Slot {
     /// Frees the queue at once: the transport does not ask for events while its client does not read.
     fn end(&mut self, woken: &mut Vec<Waker>) {
-        (self.queue, self.bytes, self.has_gap) = (VecDeque::new(), 0, true);
+        self.queue = VecDeque::new();
+        self.bytes = 0;
+        self.has_gap = true;
         woken.extend(self.waker.take());
     }
 }

@@ -56,7 +56,8 @@ impl Drop for LiveStream {
 impl LiveStream {
     /// Checks a request, and makes its reads live.
     pub async fn begin(
-        (machines, all): (&Machines, &Subscriptions),
+        machines: &Machines,
+        subscriptions: &Subscriptions,
         LiveReads { machine: name, reads, min_index, origin }: LiveReads,
         caller: Option<Caller>,
         timeout: Option<Duration>,
@@ -75,29 +76,29 @@ impl LiveStream {
                 return Err(Refusal::bad_call(format!("`{method}` is a write, and only reads can be live")));
             }
         }
-        let each = READ_BYTES + caller.as_ref().map_or(0, Caller::encoded_len);
-        let bytes = reads.iter().map(|read| (each + read.encoded_len()) as u64).sum();
-        let counted = (all.subscribers.seat(bounds)?, all.subscribers.hold(bytes, bounds)?);
+        let overhead_bytes = READ_BYTES + caller.as_ref().map_or(0, Caller::encoded_len);
+        let bytes = reads.iter().map(|read| (overhead_bytes + read.encoded_len()) as u64).sum();
+        let counted = (subscriptions.subscribers.seat(bounds)?, subscriptions.subscribers.hold(bytes, bounds)?);
 
         machine.reads.check_member()?;
         machine.check_not_halted()?;
         machine.check_origin(&name, &origin, deadline).await?;
         machine.until_set_up(deadline).await?;
-        let events = all.of(&machine)?;
+        let events = subscriptions.of(&machine)?;
         // A client that could resume on a stale replica, again and again, would take its old results for current ones.
         let needs_majority = min_index == 0 || events.is_stale();
         let index = if needs_majority { events.newest(deadline).await?.index.max(min_index) } else { min_index };
         events.until_reached(Position::end_of(index), deadline).await?;
 
-        // A part of the request would keep all of it in memory, as long as any client has that read.
-        let own = |LiveRead { method, payload, digest }| {
+        // The payload is copied: a slice would keep the whole request in memory, as long as any client has that read.
+        let to_owned_read = |LiveRead { method, payload, digest }| {
             (
                 Read { method, payload: Bytes::copy_from_slice(&payload), caller: caller.clone() },
                 digest[..].try_into().ok(),
             )
         };
         let (hub, closed) = events.enter_live()?;
-        let client = hub.reads.add(reads.into_iter().map(own).collect(), index);
+        let client = hub.reads.add(reads.into_iter().map(to_owned_read).collect(), index);
         Ok(Self { hub, closed, machine, client, index: None, asked: None, _counted: counted })
     }
 
@@ -106,13 +107,13 @@ impl LiveStream {
         &self.machine.origin
     }
 
-    /// Waits for the next results. After a long silence, returns none. Dropping the future loses nothing.
+    /// Waits for the next results. After a long silence, returns an empty update. Dropping the future loses nothing.
     ///
     /// # Errors
     ///
     /// Returns the refusal that ends the stream.
     pub async fn next(&mut self) -> Result<Results, Refusal> {
-        let asked = self.asked.get_or_insert_with(|| {
+        let pending = self.asked.get_or_insert_with(|| {
             let (sender, receiver) = oneshot::channel();
             let stored = self.hub.stored.clone();
             self.hub.reads.ask(self.client, move |update| drop(sender.send(counted(&stored, update))));
@@ -122,14 +123,16 @@ impl LiveStream {
         let results = tokio::select! {
             biased;
             why = self.closed.wait_for(Option::is_some) => return Err(why.ok().and_then(|why| why.clone()).unwrap_or_else(stopped)),
-            results = asked => results.map_err(|_| stopped()).flatten()?,
+            results = pending => results.map_err(|_| stopped()).flatten()?,
             () = tokio::time::sleep(SILENCE_MAX), if self.index.is_some() => {
                 let update = LiveUpdate { index: self.index.unwrap_or(0), ..LiveUpdate::default() };
                 return Ok(Results { update, _counted: None });
             }
         };
-        (self.asked, self.index) = (None, Some(results.update.index));
-        // Permissions are for names.
+        self.asked = None;
+        self.index = Some(results.update.index);
+        // The caller's permissions were checked for the machine's name, so it gets nothing once the machine has lost
+        // that.
         self.machine.check_name().map(|()| results)
     }
 }

@@ -1,4 +1,6 @@
-//! [`LiveHub`]: the live reads of one machine on this host, and the task that gives them their turns.
+//! [`LiveHub`]: the live reads of one machine on this host, and the task that runs them. A *turn* is one run of the
+//! reads of a lane that are out of date, on a thread for reads. Slow clients have a lane of their own, so they delay no
+//! others.
 
 use std::{
     pin::pin,
@@ -34,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long a turn may be due, beyond its time limit, before the streams end. The threads for reads may hang on a disk.
 const TURN_PATIENCE: Duration = Duration::from_secs(15);
 
-/// Tells a stream why its hub has closed. A hub closes by itself only if there is none of these.
+/// Tells a stream why its hub has closed. A hub counts as unused only when no stream holds such a receiver.
 pub type Closed = watch::Receiver<Option<Refusal>>;
 
 /// Since when a turn serves clients, and what cancels it.
@@ -54,8 +56,8 @@ impl LiveHub {
     /// Begins to listen to the machine, and starts the task. Also admits the first stream.
     pub fn open(stored: Arc<Stored>) -> (Arc<Self>, Closed) {
         let due = Arc::new([Notify::new(), Notify::new()]);
-        let told = due.clone();
-        let reads = LiveReads::new(stored.reader.clone(), move |lane| told[lane as usize].notify_one());
+        let notified = due.clone();
+        let reads = LiveReads::new(stored.reader.clone(), move |lane| notified[lane as usize].notify_one());
         let (closed, first) = watch::channel(None);
         let hub = Arc::new(Self { stored, reads, closed, due_since: Arc::default() });
         tokio::spawn(run(hub.clone(), due));
@@ -72,26 +74,28 @@ impl LiveHub {
         self.closed.send_modify(|closed| *closed = closed.take().or(Some(why)));
     }
 
+    /// Runs a turn of one lane whenever some of its reads are out of date, as often as the throttle allows. `due` is
+    /// notified when that begins.
     async fn take_turns(&self, lane: LiveLane, due: &Notify) {
         let mut earliest = Instant::now();
-        let share = &self.stored.subscribers.live_shares[lane as usize];
+        let throttle = &self.stored.subscribers.live_shares[lane as usize];
         loop {
             if self.reads.needed(lane).is_none() {
                 self.due_since.lock()[lane as usize] = None;
                 due.notified().await;
                 continue;
             }
-            share.until_paid(earliest).await;
+            throttle.until_paid(earliest).await;
             let Some(needed) = self.reads.needed(lane) else { continue };
-            // Without the turn, because the machine may be busy with a long write.
+            // Waits before taking a permit, because the machine may be busy with a long write.
             if !self.stored.group.until_visible(needed, Instant::now() + TICK).await {
                 continue;
             }
             self.due_since.lock()[lane as usize].get_or_insert_with(Instant::now);
-            let _turn = share.turn().await;
-            let asked = Instant::now();
+            let _permit = throttle.turn().await;
+            let requested_at = Instant::now();
             earliest = match self.turn(lane, needed).await {
-                Ok(time) => share.spend(asked, time),
+                Ok(time) => throttle.spend(requested_at, time),
                 Err(_) => Instant::now() + PAUSE,
             };
         }
@@ -103,20 +107,20 @@ impl LiveHub {
         let live = self.reads.clone();
         let deadline = Instant::now() + host.settings.requests.timeout_max;
         let serving = Arc::new(Serving::new());
-        let told = serving.clone();
+        let turn_start = serving.clone();
         let subscribers = subscribers.clone();
         let due_since = self.due_since.clone();
         let turn = Box::new(move |canceled: &Cancellation| {
             let before = cpu_time();
             let stall_ms = Simulated::at_start().live_stall_ms;
             let clock = || {
-                let (since, _) = told.get_or_init(|| (Instant::now(), canceled.clone()));
+                let (since, _) = turn_start.get_or_init(|| (Instant::now(), canceled.clone()));
                 if stall_ms > 0 && needed.is_multiple_of(3) {
                     std::thread::sleep(Duration::from_millis(stall_ms));
                 }
                 since.elapsed()
             };
-            // On this thread, because a turn that runs out of time has served clients too.
+            // Counted on this thread, because the caller may have timed out although the turn has served clients.
             subscribers.count_runs(live.turn(lane, canceled, clock)?);
             due_since.lock()[lane as usize] = None;
             Ok(Some((needed, cpu_time().saturating_sub(before))))
@@ -130,8 +134,9 @@ impl LiveHub {
         Ok(time)
     }
 
+    /// Waits until the hub should close: it is unused, was closed, or a turn is overdue. Returns why.
     async fn keep_watch(&self) -> Refusal {
-        let patience = patience(&self.stored.host.settings);
+        let timeout = patience(&self.stored.host.settings);
         loop {
             sleep(TICK).await;
             self.reads.tidy();
@@ -141,7 +146,7 @@ impl LiveHub {
             if let Some(why) = self.closed.borrow().clone() {
                 return why;
             }
-            if self.due_since.lock().iter().flatten().any(|since| since.elapsed() >= patience) {
+            if self.due_since.lock().iter().flatten().any(|since| since.elapsed() >= timeout) {
                 return ended(Cause::NotCaughtUp, "this host does not get to run the machine's live reads");
             }
         }
@@ -166,6 +171,7 @@ async fn cancel_when_long(serving: &Serving) {
     }
 }
 
+/// The task of a hub. Runs both lanes until the hub closes.
 async fn run(hub: Arc<LiveHub>, due: Arc<[Notify; 2]>) {
     tokio::select! {
         why = hub.stored.group.status.until_halted() => hub.close(Refusal::halted(&why)),

@@ -1,17 +1,17 @@
 //! Subscriptions to the events of a machine that has a replica on this host (docs/clients/events.md).
 //!
-//! [`Events::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each once.
-//! It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it: events from
-//! before it began, from a snapshot, or from a time when its queue was full.
+//! [`Events::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each
+//! once. It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it:
+//! events from before it began, from a snapshot, or from a time when its queue was full.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `event` | an event, whose memory and encodings all its subscribers share |
 //! | `topics` | the index from topics to subscribers |
 //! | `hub` | the subscribers of one machine and their queues; the applying thread fills them |
-//! | `upkeep`, `vigil` | the task of a hub, which reports progress; when this host cannot serve a machine's clients |
+//! | `upkeep`, `staleness` | the task of a hub, which reports progress; when this host cannot serve a machine's clients |
 //! | `polls` | asks the voters whether this host has all committed entries |
-//! | `live`, `live_hub`, `share` | live reads: those of one client; those of one machine, and their task; their CPU time |
+//! | `live`, `live_hub`, `throttle` | live reads: those of one client; those of one machine, and their task; their CPU time |
 //! | `stored` | reads of events from the database |
 //! | `subscriber` | one subscriber, and its change between the database and the hub |
 //! | `bounds` | what the subscribers of all machines may hold |
@@ -131,16 +131,16 @@ pub struct Events {
 
 impl Events {
     /// Creates the events of a machine. They cost nothing until there is a subscriber.
-    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, all: &Subscriptions) -> Self {
+    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscriptions: &Subscriptions) -> Self {
         let stored = Stored {
             host: host.clone(),
             group: group.clone(),
             reader: reader.clone(),
             reads: reads.clone(),
             node: node.clone(),
-            polls: all.polls.clone(),
+            polls: subscriptions.polls.clone(),
             is_stale: false.into(),
-            subscribers: all.subscribers.clone(),
+            subscribers: subscriptions.subscribers.clone(),
         };
         Self { stored: Arc::new(stored), hub: Mutex::new(Ok(Weak::new())), live: Mutex::new(Ok(Weak::new())) }
     }
@@ -180,18 +180,18 @@ impl Events {
         let (position, origin) = after.split_once('@').unwrap_or((after, ""));
         let position: Position =
             position.parse().map_err(|error| Refusal::bad_call("`after` is not a position").caused_by(error))?;
-        let own = self.stored.origin();
-        if origin.is_empty() || origin == own {
+        let own_origin = self.stored.origin();
+        if origin.is_empty() || origin == own_origin {
             return Ok(Some(position));
         }
         // This fails on a host that has not heard yet that its machine was replaced, so the client asks another one.
         let newest = self.newest(deadline).await?;
         let message = format!(
-            "the position {position} belongs to another log than this machine's, whose origin is {own}: the machine was restored \
+            "the position {position} belongs to another log than this machine's, whose origin is {own_origin}: the machine was restored \
              or replaced, or its cluster was recovered. Read the state again, and subscribe after the index of that read"
         );
         Err(Refusal::new(Cause::OtherOrigin, message)
-            .with_metadata(ORIGIN_KEY, own)
+            .with_metadata(ORIGIN_KEY, own_origin)
             .with_metadata(INDEX_KEY, newest.index))
     }
 
@@ -215,8 +215,9 @@ impl Events {
         Err(Refusal::new(Cause::PositionAhead, message))
     }
 
-    /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
-    /// `replaced` is the one that a recheck has stopped there.
+    /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had
+    /// there. If the module selects again because of a `recheck`, `replaced` is the old subscription, which has stopped
+    /// there.
     ///
     /// # Errors
     ///
@@ -243,8 +244,8 @@ impl Events {
         })
     }
 
-    /// Begins a subscription after its position. `activated` is the index at which the module that has selected its topics was
-    /// activated: then it ends when another one is.
+    /// Begins a subscription after its position. `activated` is the index at which the module that has selected its
+    /// topics was activated: then it ends when another one is.
     ///
     /// # Errors
     ///
@@ -263,7 +264,8 @@ impl Events {
         }
         let seat = self.stored.subscribers.seat(&host.ports.bounds)?;
         self.until_reached(subscription.position(), deadline).await?;
-        Subscriber::begin(self.enter_hub()?, seat, subscription, activated, deadline).await
+        let (hub, id) = self.enter_hub()?;
+        Subscriber::begin(hub, id, seat, subscription, activated, deadline).await
     }
 
     /// Ends all subscriptions, and refuses further ones. `why` completes "the subscription ends because …".

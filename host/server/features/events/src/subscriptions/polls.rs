@@ -1,7 +1,7 @@
 //! [`Polls`]: asks the voters of machines where their logs end, with one request for each host. That wakes no group.
 //!
-//! A committed entry is in the logs of a majority. So if the logs of any majority end at an index or before it, nothing after that
-//! index was committed when they were asked, whoever leads. That includes a change of the voters.
+//! A committed entry is in the logs of a majority. So if the logs of any majority end at an index or before it, nothing
+//! after that index was committed when they were asked, whoever leads. That includes a change of the voters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,8 @@ pub struct Polls {
 }
 
 impl Polls {
-    /// Waits for the next poll. Returns an index after which nothing was committed before it; `None` if no majority answers.
+    /// Waits for the next poll. Returns an upper bound of the group's commit index at the time of that poll. `None` if
+    /// no majority answers.
     pub async fn next(&self, group: &GroupState) -> Option<Index> {
         let (answer, answered) = oneshot::channel();
         let members = group.members();
@@ -54,13 +55,14 @@ impl Polls {
             self.asked.notified().await;
             beat::wait(INTERVAL).await;
             let questions = std::mem::take(&mut *self.questions.lock());
-            let mut of_hosts = BTreeMap::<NodeId, BTreeSet<u64>>::new();
+            let mut groups_by_host = BTreeMap::<NodeId, BTreeSet<u64>>::new();
             for Question { group, members, .. } in &questions {
                 for voter in members.voters.iter().chain(&members.voters_outgoing) {
-                    of_hosts.entry(*voter).or_default().insert(*group);
+                    groups_by_host.entry(*voter).or_default().insert(*group);
                 }
             }
-            let asking = of_hosts.into_iter().map(|(id, groups)| ask(&machines, id, groups.into_iter().collect()));
+            let asking =
+                groups_by_host.into_iter().map(|(id, groups)| ask(&machines, id, groups.into_iter().collect()));
             let ends: BTreeMap<_, _> = join_all(asking).await.into_iter().collect();
             for Question { group, members, answer } in questions {
                 // The hub may have closed.
@@ -81,7 +83,8 @@ async fn ask(machines: &Machines, id: NodeId, groups: Vec<u64>) -> (NodeId, BTre
     (id, groups.into_iter().zip(reply.last_indexes).filter(|(_, last)| *last != 0).collect())
 }
 
-/// The highest index that can be committed, by the known ends of the voters' logs.
+/// The highest index that can be committed, by the known ends of the voters' logs. `None` unless a majority's are
+/// known. If three voters' logs end at 5, 7 and 9, it is 7.
 fn committed_max(members: &ConfState, end_of: impl Fn(NodeId) -> Option<Index>) -> Option<Index> {
     let of_majority = |voters: &[NodeId]| {
         let mut ends: Vec<Index> = voters.iter().filter_map(|id| end_of(*id)).collect();

@@ -1,4 +1,4 @@
-//! The settings of a machine's events: their window, and the tables whose changes are events. Owns the checks of a change.
+//! Reads, checks and changes the settings of a machine's events: their window, and the tables whose changes are events.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -13,16 +13,20 @@ use telegraft_server_base::refusal::{Applied, Refusal};
 use telegraft_server_cluster::{machines::named::Named, requester::Requester};
 
 /// Changes the settings. Returns those that hold afterwards.
-pub async fn configure(calls: &Named, by: &Requester<'_>, asked: ConfigureEvents) -> Result<EventSettings, Refusal> {
-    let ConfigureEvents { machine, events_bytes, events_age_us, add_tables, remove_tables } = asked;
+pub async fn configure(
+    machine: &Named,
+    requester: &Requester<'_>,
+    request: ConfigureEvents,
+) -> Result<EventSettings, Refusal> {
+    let ConfigureEvents { machine: machine_name, events_bytes, events_age_us, add_tables, remove_tables } = request;
     let set = SetEvents { events_bytes, events_age_us, add_tables, remove_tables };
-    let deadline = by.deadline();
-    check_settings(&set, &read(calls, Consistency::Linearizable, 0, deadline).await?.tables)?;
-    check_tables(calls, &set.add_tables, deadline).await?;
+    let deadline = requester.deadline();
+    check_settings(&set, &read(machine, Consistency::Linearizable, 0, deadline).await?.tables)?;
+    check_tables(machine, &set.add_tables, deadline).await?;
     let detail = detail(&set);
-    let submitted = calls.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
-    let (index, _) = by.audited("machine.events", &machine, &detail, submitted).await?;
-    read(calls, Consistency::AtLeast, index, deadline).await.map_err(|refusal| refusal.with_applied(Applied::Yes))
+    let submitted = machine.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
+    let (index, _) = requester.audited("machine.events", &machine_name, &detail, submitted).await?;
+    read(machine, Consistency::AtLeast, index, deadline).await.map_err(|refusal| refusal.with_applied(Applied::Yes))
 }
 
 /// Checks a change of the settings of a machine that has the tables `watched`.
@@ -53,11 +57,11 @@ fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
 }
 
 /// Refuses tables that the machine does not have: a misspelled name would give a feed that stays empty.
-async fn check_tables(calls: &Named, added: &[String], deadline: Instant) -> Result<(), Refusal> {
+async fn check_tables(machine: &Named, added: &[String], deadline: Instant) -> Result<(), Refusal> {
     if added.is_empty() {
         return Ok(());
     }
-    let reader = calls.reader.clone();
+    let reader = machine.reader.clone();
     let added = added.to_vec();
     let query = Box::new(move |_: &_| {
         let (index, Selected { rows, complete }) = reader.columns()?;
@@ -68,7 +72,7 @@ async fn check_tables(calls: &Named, added: &[String], deadline: Instant) -> Res
         };
         Ok(Some((index, added.iter().find(|name| complete && !exists(name)).cloned())))
     });
-    match calls.reads.run("events".to_owned(), query, Consistency::Linearizable, 0, deadline).await?.1 {
+    match machine.reads.run("events".to_owned(), query, Consistency::Linearizable, 0, deadline).await?.1 {
         Some(name) => Err(Refusal::bad_call(format!(
             "the machine has no table {name:?}: `telegraft sql --schema` lists its tables"
         ))),
@@ -86,16 +90,16 @@ fn detail(set: &SetEvents) -> String {
 
 /// Reads the settings.
 pub async fn read(
-    calls: &Named,
+    machine: &Named,
     consistency: Consistency,
     min_index: Index,
     deadline: Instant,
 ) -> Result<EventSettings, Refusal> {
-    let reader = calls.reader.clone();
+    let reader = machine.reader.clone();
     let query = Box::new(move |_: &_| reader.live().map(Some));
     let (index, live): (_, Live) =
-        calls.reads.run("events".to_owned(), query, consistency, min_index, deadline).await?;
-    calls.check_name()?;
+        machine.reads.run("events".to_owned(), query, consistency, min_index, deadline).await?;
+    machine.check_name()?;
     Ok(EventSettings {
         events_bytes: live.window.bytes,
         events_age_us: live.window.age_us,

@@ -1,9 +1,10 @@
-//! The time that live reads get on the threads for reads: all that is free, and little while writes and plain reads want it.
+//! Throttles live reads on the threads for reads: they get all time that is free, and little while writes and plain
+//! reads want it.
 //!
-//! A turn that has waited for a thread or a core has competed for it. It then owes that wait, multiplied by the square of the host's
-//! *load* of other calls. Passing time pays the debt, and turns pause only while it grows faster than that. So they never pause on a
-//! host with idle cores, nor on one with few other calls. The square lets a slow computer, which is saturated at a low load, keep its
-//! writes too.
+//! A turn that has waited for a thread or a core has competed with other calls. It then incurs a *debt*: that wait,
+//! multiplied by the square of the host's *load* of other calls. Passing time pays the debt, and turns pause while any
+//! is unpaid. So they never pause on a host with idle cores, where they do not wait, nor on one with few other calls,
+//! where the load is 0. The square protects writes on a slow computer too, which is saturated at a low load.
 
 use std::time::{Duration, Instant};
 
@@ -43,15 +44,16 @@ struct Account {
     sample: (Instant, u64),
 }
 
-/// What other calls have asked of this host since its start. A thousand calls a second are a load of 1, and so are entries that
-/// take a quarter of a thread.
+/// What other calls have asked of this host since its start. A thousand calls a second are a load of 1, and so are
+/// entries that take a quarter of a thread.
 fn demand_us() -> u64 {
     1_000 * (METERS.entries_applied.get() + METERS.reads.time.count()) + 4 * METERS.apply_us.get()
 }
 
 impl Account {
-    /// Counts a turn that has ended `now`, `elapsed` after it asked for a thread.
-    fn spend(&mut self, (now, demand_us): (Instant, u64), elapsed: Duration, cpu_time: Duration) {
+    /// Charges a turn that has ended `now`, `elapsed` after it asked for a thread. `demand_us` is the current value of
+    /// [`demand_us`].
+    fn spend(&mut self, now: Instant, demand_us: u64, elapsed: Duration, cpu_time: Duration) {
         let (sampled, before_us) = self.sample;
         if now >= sampled + LOAD_TIME {
             let load = u32::try_from(demand_us.saturating_sub(before_us) / micros(now - sampled)).unwrap_or(u32::MAX);
@@ -59,6 +61,7 @@ impl Account {
             self.sample = (now, demand_us);
         }
         let waited = elapsed.saturating_sub(cpu_time + HANDOVER);
+        // The cap leaves live reads their minimum share under any load.
         let debt = waited.saturating_mul(self.load.saturating_pow(2)).min(cpu_time * PARTS / self.threads);
         let earliest = now.checked_sub(elapsed + SAVED_MAX).unwrap_or(now);
         self.even = (self.even.max(earliest) + debt).min(now + PAUSE_MAX);
@@ -83,18 +86,18 @@ impl Share {
 
     /// Waits until a machine may take a turn.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        let turn = self.turns.acquire().await.ok();
+        let permit = self.turns.acquire().await.ok();
         self.until_paid(Instant::now()).await;
-        turn
+        permit
     }
 
-    /// Counts a turn that has asked for a thread at `asked`, and has just ended. Returns the earliest time for the machine's next
-    /// one: each turn makes the writer commit, which under load should be for many entries at once.
-    pub fn spend(&self, asked: Instant, cpu_time: Duration) -> Instant {
+    /// Counts a turn that has asked for a thread at `requested_at`, and has just ended. Returns the earliest time for
+    /// the machine's next one: each turn makes the writer commit, which under load should be for many entries at once.
+    pub fn spend(&self, requested_at: Instant, cpu_time: Duration) -> Instant {
         let mut account = self.account.lock();
         let now = Instant::now();
-        account.spend((now, demand_us()), now - asked, cpu_time);
-        asked + Duration::from_millis(account.load.into()).min(INTERVAL_MAX)
+        account.spend(now, demand_us(), now - requested_at, cpu_time);
+        requested_at + Duration::from_millis(account.load.into()).min(INTERVAL_MAX)
     }
 }
 
@@ -102,8 +105,8 @@ impl Share {
 mod tests {
     use super::*;
 
-    /// Takes turns of 5 ms on one of two threads, for 100 s in each phase. A phase has a load, and the milliseconds that each turn
-    /// waits. Returns the percentages of the time in which turns ran.
+    /// Takes turns of 5 ms on one of two threads, for 100 s in each phase. A phase has a load, and the milliseconds
+    /// that each turn waits. Returns the percentages of the time in which turns ran.
     fn percentages<const N: usize>(phases: [(u64, u64); N]) -> [u64; N] {
         let mut now = Instant::now();
         let mut demand = 0;
@@ -116,8 +119,9 @@ mod tests {
             while now < end {
                 let ended = now.max(account.even) + elapsed;
                 demand += load * micros(ended - now);
-                (now, ran) = (ended, ran + cpu_time);
-                account.spend((now, demand), elapsed, cpu_time);
+                now = ended;
+                ran += cpu_time;
+                account.spend(now, demand, elapsed, cpu_time);
             }
             ran.as_secs()
         })

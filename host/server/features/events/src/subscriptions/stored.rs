@@ -84,7 +84,8 @@ impl Stored {
         self.read(after, needed, deadline, read).await?
     }
 
-    /// Runs a read in a task of its own: a stream that its transport does not poll must not keep a turn.
+    /// Runs a read of the events after `after`, in a state that has the entry `needed`. The read gets a task of its
+    /// own, because a stream that its transport does not poll must not keep a permit.
     pub async fn read<T: Send + 'static>(
         self: &Arc<Self>,
         after: Position,
@@ -92,18 +93,18 @@ impl Stored {
         deadline: Instant,
         read: impl FnOnce(&MachineReader, &Cancellation) -> Found<T> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let stored = self.clone();
+        let source = self.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
-            // Without the turn, because the machine may be busy with a long write.
-            stored.group.until_visible(needed, deadline).await;
-            let turn = stored.subscribers.turn_to_read(deadline).await?;
-            let reader = stored.reader.clone();
+            // Waits before taking a permit, because the machine may be busy with a long write.
+            source.group.until_visible(needed, deadline).await;
+            let permit = source.subscribers.turn_to_read(deadline).await?;
+            let reader = source.reader.clone();
             let query = Box::new(move |canceled: &Cancellation| {
-                let _turn = turn;
-                Ok(read(&reader, canceled)?.map(|found| (needed, found)))
+                let _permit = permit;
+                Ok(read(&reader, canceled)?.map(|result| (needed, result)))
             });
-            stored.reads.run("events".to_owned(), query, Consistency::AtLeast, needed.max(1), deadline).await
+            source.reads.run("events".to_owned(), query, Consistency::AtLeast, needed.max(1), deadline).await
         });
         match task.join_next().await {
             Some(Ok(answer)) => answer?.1.map_err(|outside| too_old(after, outside)),

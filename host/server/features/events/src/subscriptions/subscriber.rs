@@ -1,5 +1,5 @@
-//! [`Subscriber`]: one subscription on this host. It reads the database up to the index from which the hub has its entries, and
-//! then takes them from the hub. Where both overlap, its position drops the duplicates.
+//! [`Subscriber`]: one subscription on this host. It reads the database up to the index from which the hub has its
+//! entries, and then takes them from the hub. Where both overlap, its position drops the duplicates.
 
 use std::{
     future::poll_fn,
@@ -20,8 +20,8 @@ use super::{
     stored::Page,
 };
 
-/// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for long,
-/// most of them after 60 s.
+/// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for
+/// long, most of them after 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// Has a module select the topics again, for a subscription that needs a check.
@@ -59,7 +59,8 @@ impl Subscriber {
 
     /// Begins with a slot of the hub. Reads the first events, which shows whether the position is within the window.
     pub(super) async fn begin(
-        (hub, id): (Arc<Hub>, usize),
+        hub: Arc<Hub>,
+        id: usize,
         seat: Seat,
         subscription: Subscription,
         activated: Option<Index>,
@@ -99,12 +100,15 @@ impl Subscriber {
     /// # Errors
     ///
     /// Returns the refusal that ends the subscription. It can be resumed after [`Self::position`], unless the cause is
-    /// [`Cause::PositionTooOld`]. A caller that lets events wait for `events.slow_time` gets [`Cause::SubscriberTooSlow`].
+    /// [`Cause::PositionTooOld`]. A caller that lets events wait for `events.slow_time` gets
+    /// [`Cause::SubscriberTooSlow`].
     pub async fn next(&mut self) -> Result<Vec<Event>, Refusal> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while self.ready.is_empty() {
             match self.step().await {
-                Ok(true) if self.subscription.position() > self.position || begun.elapsed() >= SILENCE_MAX => break,
+                Ok(true) if self.subscription.position() > self.position || started_at.elapsed() >= SILENCE_MAX => {
+                    break;
+                }
                 Ok(_) if self.ready.is_empty() => tokio::task::yield_now().await,
                 Ok(_) => {}
                 Err(refusal) => return Err(refusal.with_metadata(POSITION_KEY, self.position)),
@@ -114,10 +118,15 @@ impl Subscriber {
         Ok(mem::take(&mut self.ready))
     }
 
-    /// Looks at further entries. Returns whether progress is to be reported.
+    /// Takes the next entries from the database or the hub, and puts their selected events into `ready`. Returns `true`
+    /// if this is a good moment to report progress without events: the hub has woken the subscriber without entries, or
+    /// more pages of the database must be read.
     async fn step(&mut self) -> Result<bool, Refusal> {
-        if let Some(select) = self.select.as_ref().filter(|_| self.subscription.needs_check()) {
-            (self.subscription, self.queued_after) = (select(self.subscription.clone()).await?, None);
+        if let Some(select) = &self.select
+            && self.subscription.needs_check()
+        {
+            self.subscription = select(self.subscription.clone()).await?;
+            self.queued_after = None;
             self.check_module()?;
         }
         if let Some(needed) = self.behind()? {
@@ -143,7 +152,8 @@ impl Subscriber {
         Ok(entries.is_empty())
     }
 
-    /// The index up to which the database must be read; `None` if the hub has the next entries.
+    /// The index up to which the database must be read. `None` if the hub has the next entries. Registers the topics
+    /// with the hub first, if they have changed or the queue has had a gap.
     fn behind(&mut self) -> Result<Option<Index>, Refusal> {
         let after = match self.queued_after {
             Some(after) => after,
@@ -159,11 +169,15 @@ impl Subscriber {
         let page = self.hub.stored.page(self.subscription.clone(), needed, deadline).await?;
         self.check_module()?;
         let Page { subscription, events, has_changed } = page;
-        (self.subscription, self.ready) = (subscription, events);
-        self.queued_after = self.queued_after.filter(|_| !has_changed);
+        self.subscription = subscription;
+        self.ready = events;
+        if has_changed {
+            self.queued_after = None;
+        }
         Ok(())
     }
 
+    /// Fails if the module that has selected the topics is no longer the active one.
     fn check_module(&self) -> Result<(), Refusal> {
         let now = || self.hub.stored.reader.active().map(|active| active.record.activated_index);
         match self.activated {

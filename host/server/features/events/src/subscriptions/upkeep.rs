@@ -22,10 +22,12 @@ pub async fn run(hub: Arc<Hub>) {
     }
 }
 
+/// Once per tick, looks for gaps, and wakes a part of the subscribers. After an activation it wakes all, because
+/// subscriptions whose topics the old module has selected must end. Returns when the hub is closed.
 async fn tick(hub: &Hub) {
     let reader = &hub.stored.reader;
     let mut generation = reader.generation();
-    let mut turn = 0;
+    let mut phase = 0;
     loop {
         tokio::time::sleep(TICK).await;
         if hub.close_if_unused() {
@@ -33,7 +35,7 @@ async fn tick(hub: &Hub) {
         }
         hub.look_for_gap();
         let is_other_module = std::mem::replace(&mut generation, reader.generation()) != generation;
-        turn = (turn + 1) % PROGRESS_TICKS;
-        hub.sweep(|id| is_other_module || id % PROGRESS_TICKS == turn);
+        phase = (phase + 1) % PROGRESS_TICKS;
+        hub.sweep(|id| is_other_module || id % PROGRESS_TICKS == phase);
     }
 }

@@ -1,6 +1,6 @@
-//! Notices that this host can no longer keep the clients of a machine current, so that they move to another one. A replica is
-//! current while a majority keeps confirming that it has applied what is committed. What it knows of its leader proves nothing:
-//! a quiescent replica does not learn that the others have elected a new one.
+//! Notices that this host can no longer keep the clients of a machine current, so that they move to another one. A
+//! replica is current while a majority keeps confirming that it has applied what is committed. What it knows of its
+//! leader proves nothing: a quiescent replica does not learn that the others have elected a new one.
 
 use std::{
     future::pending,
@@ -31,7 +31,7 @@ pub async fn until_stale(stored: &Stored) -> Refusal {
         if let Err(refusal) = reads.check_member() {
             return refusal;
         }
-        // Permissions are for names.
+        // The clients' permissions were checked for the machine's name.
         if host.machine_name(group.id) != name {
             return ended(Cause::Resume, "the machine was renamed, replaced or dropped");
         }
@@ -48,13 +48,14 @@ pub async fn until_stale(stored: &Stored) -> Refusal {
 
 /// Waits until reads see everything that was committed before this call. That takes at least until the next poll.
 async fn until_confirmed(Stored { host, group, node, polls, .. }: &Stored, deadline: Instant) {
-    // Older hosts answer no polls, and asking each leader would keep all watched machines awake. While no link has failed, this
-    // host would have heard of another leader.
+    // Older hosts answer no polls, and asking each leader would keep all watched machines awake. While no link has
+    // failed, this host would have heard of another leader.
     let during_upgrade = || {
-        let hears_all =
-            || group.leader() != 0 && group.members().voters.iter().all(|id| host.verdict(*id) == Verdict::Up);
-        (!host.directory.current().supports(ClusterFeature::Healing) && hears_all())
-            .then(|| group.positions.commit.get())
+        if host.directory.current().supports(ClusterFeature::LogEndPolls) {
+            return None;
+        }
+        let hears_all = group.leader() != 0 && group.members().voters.iter().all(|id| host.verdict(*id) == Verdict::Up);
+        hears_all.then(|| group.positions.commit.get())
     };
     let by_polls = async {
         loop {
@@ -65,8 +66,8 @@ async fn until_confirmed(Stored { host, group, node, polls, .. }: &Stored, deadl
             }
         }
     };
-    // This wakes the group, so that a replica that was left behind looks for its leader. It also works with voters that answer no
-    // polls, and with logs whose last entries will never be committed.
+    // This wakes the group, so that a replica that was left behind looks for its leader. It also works with voters that
+    // answer no polls, and with logs whose last entries will never be committed.
     let by_leader = async {
         sleep(PATIENCE / 2).await;
         if Box::pin(until_linearizable(host, group, node, deadline)).await.is_err() {

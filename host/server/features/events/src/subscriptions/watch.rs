@@ -1,4 +1,5 @@
-//! How the subscription of a client begins: with the topics that it names, or with those that a module's method selects.
+//! How the subscription of a client begins: with the topics that it names, or with those that a module's method
+//! selects.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,19 +27,20 @@ const TOPIC_BYTES_MAX: usize = 256;
 
 /// Checks a request, and begins its subscription.
 pub async fn begin(
-    (machines, all): (&Machines, &Subscriptions),
-    asked: WatchEvents,
+    machines: &Machines,
+    subscriptions: &Subscriptions,
+    watch: WatchEvents,
     caller: Option<Caller>,
     timeout: Option<Duration>,
     weight: Weight,
 ) -> Result<Subscriber, Refusal> {
     let host = &machines.shared().host;
-    check_selection(&asked)?;
-    all.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
-    let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
-    let calls = machines.named_for_calls(&machine).await?;
-    let events = all.of(&calls)?;
-    let deadline = calls.writes.deadline(timeout);
+    check_selection(&watch)?;
+    subscriptions.subscribers.check_topics(watch.topics.len(), watch.prefixes.len(), &host.ports.bounds)?;
+    let WatchEvents { machine: name, topics, after, prefixes, method, request } = watch;
+    let machine = machines.named_for_calls(&name).await?;
+    let events = subscriptions.of(&machine)?;
+    let deadline = machine.writes.deadline(timeout);
     let after = events.position(&after, deadline).await?;
     let subscriber = if method.is_empty() {
         let after = match after {
@@ -47,18 +49,18 @@ pub async fn begin(
         };
         events.subscribe(Subscription::of_topics(topics, prefixes, after), None, deadline).await?
     } else {
-        OfMethod { method, request, after, caller }.subscribe(all, &calls, timeout, weight).await?.0
+        OfMethod { method, request, after, caller }.subscribe(subscriptions, &machine, timeout, weight).await?.0
     };
-    calls.check_name().map(|()| subscriber)
+    machine.check_name().map(|()| subscriber)
 }
 
-fn check_selection(asked: &WatchEvents) -> Result<(), Refusal> {
-    let mut texts = asked.topics.iter().chain(&asked.prefixes);
-    let mistake = if asked.method.is_empty() && !asked.request.is_empty() {
+fn check_selection(watch: &WatchEvents) -> Result<(), Refusal> {
+    let mut texts = watch.topics.iter().chain(&watch.prefixes);
+    let mistake = if watch.method.is_empty() && !watch.request.is_empty() {
         "`request` needs `method`".to_owned()
-    } else if !asked.method.is_empty() && texts.clone().next().is_some() {
+    } else if !watch.method.is_empty() && texts.clone().next().is_some() {
         "a subscription has either `method`, whose module selects the topics, or `topics` and `prefixes`".to_owned()
-    } else if asked.method.len() > TOPIC_BYTES_MAX || texts.any(|text| text.len() > TOPIC_BYTES_MAX) {
+    } else if watch.method.len() > TOPIC_BYTES_MAX || texts.any(|text| text.len() > TOPIC_BYTES_MAX) {
         format!("a topic, a prefix or a method has at most {TOPIC_BYTES_MAX} bytes")
     } else {
         return Ok(());
@@ -83,16 +85,16 @@ impl OfMethod {
     /// for the position.
     pub async fn subscribe(
         self,
-        all: &Subscriptions,
-        calls: &Named,
+        subscriptions: &Subscriptions,
+        machine: &Named,
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<(Subscriber, u32), Refusal> {
         let Self { method, request, after, caller } = self;
-        let deadline = calls.writes.deadline(timeout);
-        calls.check_not_halted()?;
-        let (fields, _) = calls.find(timeout, || stream_fields(calls, &method)).await?;
-        let events = all.of(calls)?;
+        let deadline = machine.writes.deadline(timeout);
+        machine.check_not_halted()?;
+        let (fields, _) = machine.find(timeout, || stream_fields(machine, &method)).await?;
+        let events = subscriptions.of(machine)?;
         let after = match after {
             Some(after) => Some(after),
             None => {
@@ -103,9 +105,9 @@ impl OfMethod {
         if let Some(after) = after {
             events.until_reached(after, deadline).await?;
         }
-        let (fields, activated) = stream_fields(calls, &method)?;
-        let calls = calls.clone();
-        let selector = Arc::new(Selector { events, calls, method, request, caller, weight, activated });
+        let (fields, activated) = stream_fields(machine, &method)?;
+        let machine = machine.clone();
+        let selector = Arc::new(Selector { events, calls: machine, method, request, caller, weight, activated });
         let subscription = selector.select(after, None, timeout).await?;
         let mut subscriber = selector.events.subscribe(subscription, Some(activated), deadline).await?;
         subscriber.select = Some(Box::new(move |old: Subscription| {
@@ -129,13 +131,15 @@ struct Selector {
 }
 
 impl Selector {
+    /// Calls the streaming method as a read, which returns the topics. Returns a subscription that begins after
+    /// `after`, or else after the state that the method has read. See [`Events::rewind`] for `replaced`.
     async fn select(
         &self,
         after: Option<Position>,
         replaced: Option<&Subscription>,
         timeout: Option<Duration>,
     ) -> Result<Subscription, Refusal> {
-        let Self { events, calls, method, .. } = self;
+        let Self { events, calls: machine, method, .. } = self;
         let deadline = self.calls.writes.deadline(timeout);
         let (consistency, min_index) = match after {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
@@ -148,8 +152,8 @@ impl Selector {
             min_index,
             ..ReadCall::default()
         };
-        let reply = calls.query(call, self.caller.clone(), timeout, self.weight).await?;
-        if stream_fields(calls, method)?.1 != self.activated {
+        let reply = machine.query(call, self.caller.clone(), timeout, self.weight).await?;
+        if stream_fields(machine, method)?.1 != self.activated {
             return Err(other_module());
         }
         let selection = TopicSelection::decode(reply.payload).map_err(|error| {
@@ -159,7 +163,7 @@ impl Selector {
         events.stored.subscribers.check_topics(
             selection.topics.len(),
             selection.prefixes.len(),
-            &calls.host.ports.bounds,
+            &machine.host.ports.bounds,
         )?;
         let subscription = Subscription::of_method(method, selection, reply.index);
         let after = after.unwrap_or(subscription.position());
@@ -168,9 +172,9 @@ impl Selector {
 }
 
 /// The fields of a streaming method, and the index at which its module was activated.
-fn stream_fields(calls: &Named, method: &str) -> Result<(StreamFields, u64), Refusal> {
-    calls.group.check_first_state()?;
-    let active = calls.reader.active().ok_or_else(Refusal::no_module)?;
+fn stream_fields(machine: &Named, method: &str) -> Result<(StreamFields, u64), Refusal> {
+    machine.group.check_first_state()?;
+    let active = machine.reader.active().ok_or_else(Refusal::no_module)?;
     let name = &active.record.name;
     match active.service.method(method).map(|method| method.stream) {
         Some(Some(fields)) => Ok((fields, active.record.activated_index)),

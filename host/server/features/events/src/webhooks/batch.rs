@@ -1,4 +1,5 @@
-//! The next events of a webhook as JSON, and the bodies of the requests that carry them. `docs/clients/webhooks.md` has the format.
+//! The next events of a webhook as JSON, and the bodies of the requests that carry them. `docs/clients/webhooks.md` has
+//! the format.
 
 use std::io::Write as _;
 
@@ -63,7 +64,8 @@ impl Batch {
     pub fn read(
         reader: &MachineReader,
         webhook: &WebhookRecord,
-        (machine, origin): (&str, &str),
+        machine: &str,
+        origin: &str,
         after: Position,
         through: Index,
     ) -> Result<Result<Self, OutsideWindow>, MachineFault> {
@@ -80,7 +82,8 @@ impl Batch {
         }
         subscription.pass(range.through.min(through));
 
-        let active = reader.active().filter(|_| !selected.is_empty());
+        let active = reader.active();
+        let active = if selected.is_empty() { None } else { active };
         let service = active.as_ref().map(|active| &*active.service);
         let service = service.filter(|service| json::check_maps(&service.pool).is_ok());
         let mut events = Vec::new();
@@ -99,8 +102,10 @@ impl Batch {
                 json,
             });
         }
-        let cut = events.last().filter(|_| events.len() < selected.len()).map(|last| last.position);
-        // The read counts a few bytes more for each event.
+        // If the events did not all fit, the batch ends at the last one that did.
+        let cut = if events.len() < selected.len() { events.last().map(|last| last.position) } else { None };
+        // A read that is far from its limit has probably reached the newest entry. Its own count of bytes is a little
+        // higher.
         let bytes: usize = range.entries.iter().flat_map(|entry| &entry.events).map(prost::Message::encoded_len).sum();
         Ok(Ok(Self {
             events,
@@ -124,7 +129,8 @@ impl Batch {
             }
             json.push(b',');
             json.extend_from_slice(&event.json);
-            (events, last) = (events + 1, event.position);
+            events += 1;
+            last = event.position;
         }
         Request { body: self.body(last, &json), events, last }
     }
@@ -160,7 +166,8 @@ fn event_json(service: Option<&Service>, position: Position, time_us: u64, event
     head.to_string().into_bytes()
 }
 
-/// The type of a topic's payloads: that of a row's change, or the message of the streaming method that the topic begins with.
+/// The type of a topic's payloads: that of a row's change, or the message of the streaming method that the topic begins
+/// with.
 fn payload_type(service: Option<&Service>, topic: &str) -> Option<MessageDescriptor> {
     if topic.starts_with(CHANGES_PREFIX) {
         return descriptors::POOL.get_message_by_name("telegraft.v1.RowChange");

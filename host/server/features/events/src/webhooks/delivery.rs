@@ -1,6 +1,6 @@
-//! The delivery of one webhook by the leader of its machine. It reads the machine's stored events at the pace of the endpoint,
-//! so an endpoint that is slow or down costs one batch of memory. The machines of a prefix take turns, and hold neither a turn
-//! nor a batch between their attempts.
+//! The delivery of one webhook by the leader of its machine. It reads the machine's stored events at the pace of the
+//! endpoint, so an endpoint that is slow or down costs one batch of memory. The machines of a prefix take turns, and
+//! hold neither a turn nor a batch between their attempts.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -40,7 +40,7 @@ const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
 /// What all deliveries of this host share.
 pub struct Deliveries {
     http: Arc<Sender>,
-    /// The progress that the directory does not have yet, by its id and its group.
+    /// The progress that the directory does not have yet, by the id of the webhook's progress and the machine's group.
     pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
     read_turn: Mutex<()>,
@@ -67,7 +67,8 @@ impl Deliveries {
         Ok(reads.run("webhook".to_owned(), query, Consistency::AtLeast, visible, deadline).await?.1)
     }
 
-    /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is not read.
+    /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is
+    /// not read.
     async fn until_outside(&self, machine: &Machine, position: Position) -> OutsideWindow {
         let mut applied = machine.group.watch_applied();
         let mut seen = position.complete_through();
@@ -85,7 +86,8 @@ impl Deliveries {
     }
 }
 
-/// Whether a webhook waits for the release of a machine. One that a recovery has stopped does not, so that it says so.
+/// Whether a webhook waits for the release of a machine. A webhook from before a recovery of the cluster is never held,
+/// so that its delivery starts and reports that it has stopped.
 pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookRecord) -> bool {
     let host = &machine.host;
     let is_in_copy = webhook.is_restored
@@ -94,7 +96,8 @@ pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookR
         && webhook.origin == host.origin(webhook.group)
 }
 
-/// The policy for the next request. Each has pauses of its own, so that the machines of a prefix do not all come back at once.
+/// The retry policy for the next request. Its pauses have jitter, so that the machines of a prefix do not all retry at
+/// once.
 fn retries() -> Retries {
     let percent = rand::random_range(75..=100);
     Retries::until_accepted(Pauses { first_ms: PAUSES.first_ms * percent / 100, max_ms: PAUSES.max_ms * percent / 100 })
@@ -141,25 +144,34 @@ pub struct Delivery {
 impl Delivery {
     /// Continues after the position that the directory has.
     pub fn new(
-        (all, turns): (Arc<Deliveries>, Arc<Semaphore>),
-        (machine, record): (Arc<Machine>, &MachineRecord),
+        deliveries: Arc<Deliveries>,
+        permits: Arc<Semaphore>,
+        machine: Arc<Machine>,
+        record: &MachineRecord,
         webhook: Arc<WebhookRecord>,
         term: Term,
     ) -> Self {
         let known = progress_in(&webhook, record);
         let id = webhook.progress.as_ref().map_or(0, |progress| progress.id);
-        // The time of the webhook's creation is that of another host's clock, so it must not decide alone.
-        let is_younger = record.group > webhook.last_group && record.restored.is_empty();
+        let is_newer_than_webhook = record.group > webhook.last_group;
         // The events in the backup of a machine that is restored beside this webhook were the original's to send.
         let source = record.source.clone().unwrap_or_default();
-        let begins_after = if record.group > webhook.last_group { source.index } else { 0 };
-        let begins_by = known.is_none().then(|| if is_younger { 0 } else { machine.group.applied_ahead() });
+        let begins_after = if is_newer_than_webhook { source.index } else { 0 };
+        // Without a position, the delivery begins at the time of the webhook's creation. That time is from another
+        // host's clock, so an index bounds it: a machine that was created after the webhook sends all its events.
+        let begins_by = if known.is_some() {
+            None
+        } else if is_newer_than_webhook && record.restored.is_empty() {
+            Some(0)
+        } else {
+            Some(machine.group.applied_ahead())
+        };
         let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
         let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
         let size = Size::new(request_bytes(&webhook) as usize);
         Self {
-            all,
-            turns,
+            all: deliveries,
+            turns: permits,
             machine,
             webhook,
             progress,
@@ -208,24 +220,26 @@ impl Delivery {
         if self.progress.waiting_us == 0 {
             self.progress.waiting_us = self.machine.host.clock.now_us();
         }
-        (self.progress.stopped, self.progress.failure) = (true, format!("the webhook has stopped, because {why}"));
+        self.progress.stopped = true;
+        self.progress.failure = format!("the webhook has stopped, because {why}");
         self.report();
         std::future::pending().await
     }
 
+    /// Sends one batch after another as the machine applies entries. Returns only when the webhook must stop.
     async fn deliver(&mut self) -> Stop {
         let machine = self.machine.clone();
-        let turns = self.turns.clone();
+        let permits = self.turns.clone();
         let mut applied = machine.group.watch_applied();
         loop {
             let after = self.position();
             machine.group.refresh().await;
             // The sender lives as long as the machine that this value holds.
             let _ = applied.wait_for(|index| *index > after.complete_through()).await.map(drop);
-            let turn = turns.acquire().await;
+            let permit = permits.acquire().await;
             // Most machines of a prefix are idle, so their tasks stay small.
             let sent = Box::pin(self.send_next()).await;
-            drop(turn);
+            drop(permit);
             match sent {
                 Ok(false) => {}
                 Ok(true) => sleep(BATCH_PAUSE).await,
@@ -244,14 +258,14 @@ impl Delivery {
 
     /// Reads a batch and sends it. Returns whether it has reached the newest entry.
     async fn send_next(&mut self) -> Result<bool, Break> {
-        let all = self.all.clone();
+        let deliveries = self.all.clone();
         let machine = self.machine.clone();
         let name = self.settled_name().ok_or(Break::Pause(NAME_PAUSE))?;
         match self.read(name.clone()).await {
             // The batch may have events of the next name, which may belong to another webhook.
             Ok(_) if self.settled_name() != Some(name) => Err(Break::Pause(NAME_PAUSE)),
             Ok(Ok(batch)) => tokio::select! {
-                outside = all.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
+                outside = deliveries.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
                 sent = self.send(&batch) => sent.map(|()| batch.is_last),
             },
             Ok(Err(outside)) => Err(Break::Stop(Stop::Gap(outside))),
@@ -277,12 +291,15 @@ impl Delivery {
         Position { index: self.progress.index, number: self.progress.number }
     }
 
+    /// Reads the next batch of the machine with this `name`. A delivery that has no position yet first finds one.
     async fn read(&mut self, name: String) -> Result<Result<Batch, OutsideWindow>, Refusal> {
         if let Some(latest) = self.begins_by {
             let since_us = self.webhook.since_us;
             let after = self.all.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
             let Position { index, number } = Position::end_of(after.max(self.begins_after));
-            (self.progress.index, self.progress.number, self.begins_by) = (index, number, None);
+            self.progress.index = index;
+            self.progress.number = number;
+            self.begins_by = None;
         }
         let webhook = self.webhook.clone();
         let after = self.position();
@@ -292,9 +309,7 @@ impl Delivery {
         } else {
             (self.machine.origin.clone(), Index::MAX)
         };
-        self.all
-            .read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after, through))
-            .await
+        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, &name, &origin, after, through)).await
     }
 
     /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
@@ -310,7 +325,8 @@ impl Delivery {
                 self.move_to(accepted.last);
             }
         }
-        // Entries without any event are not reported: the window cannot pass a position unless there are events after it.
+        // Entries without any event are not reported: the window cannot pass a position unless there are events after
+        // it.
         let WebhookProgress { failure, waiting_us, skips_gap, .. } = &self.progress;
         let is_news = batch.has_passed_events || !failure.is_empty() || *waiting_us > 0 || *skips_gap;
         self.move_to(batch.position);
@@ -320,7 +336,9 @@ impl Delivery {
         Ok(())
     }
 
-    /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts.
+    /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts. A failure that
+    /// may be due to the size leads to a request with fewer events. A prefix's webhook does not sleep here between
+    /// attempts, but returns the pause, so that it frees its permit for other machines.
     async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Break> {
         let mut request = batch.request(first, after, self.size.bytes());
         loop {
@@ -346,7 +364,8 @@ impl Delivery {
             }
             if !is_single && failure.suggests_smaller(self.attempts) {
                 self.size.shrink(bytes);
-                (request, self.attempts) = (batch.request(first, after, self.size.bytes()), 0);
+                request = batch.request(first, after, self.size.bytes());
+                self.attempts = 0;
                 if is_final {
                     continue;
                 }
@@ -368,7 +387,7 @@ impl Delivery {
             // This delivery is about to be dropped.
             return std::future::pending().await;
         };
-        endpoints::post(&self.all.http, (&self.machine_name(), webhook), request.body.clone(), now_us).await
+        endpoints::post(&self.all.http, &self.machine_name(), webhook, request.body.clone(), now_us).await
     }
 
     /// What to do about a single event whose request of `bytes` is too large for the endpoint.
@@ -391,7 +410,8 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        (self.retries, self.attempts) = (retries(), 0);
+        self.retries = retries();
+        self.attempts = 0;
     }
 
     /// Records a failure, with `advice` for it. Returns the pause before the next attempt.
@@ -405,6 +425,7 @@ impl Delivery {
         Duration::from_micros(self.retries.next_us(&attempt.0, 0).unwrap_or_default())
     }
 
+    /// Queues the present progress for the next report to the directory.
     fn report(&self) {
         // A position that is not known yet must not be recorded as the beginning of the log.
         if self.begins_by.is_none() || self.progress.stopped {

@@ -1,5 +1,5 @@
-//! Requests to the endpoints of webhooks, by the host's [`Sender`]. Owns what their failures mean for the size of requests, and how
-//! they are described. No text of a reply is shown.
+//! Requests to the endpoints of webhooks, by the host's [`Sender`]. Also decides what their failures mean for the size
+//! of requests, and how they are described. No text of a reply is shown.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use super::signatures;
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(15);
 /// Number of attempts with one request after which its size is suspected, although the status does not point to it.
 const ATTEMPTS_BEFORE_SMALLER: u32 = 3;
-/// The longest pause that an endpoint can ask for, in microseconds. Events leave the window meanwhile, so a wrong value must not
-/// cost them.
+/// The longest pause that an endpoint can ask for, in microseconds. Events leave the window meanwhile, so a wrong value
+/// must not cost them.
 const ASKED_US_MAX: u64 = 15 * 60_000_000;
 
 /// An attempt that the endpoint has not accepted.
@@ -78,15 +78,16 @@ fn remark(status: StatusCode, pause: Duration) -> String {
 /// If the endpoint has not accepted it.
 pub async fn post(
     sender: &Sender,
-    (machine, webhook): (&str, &WebhookRecord),
+    machine: &str,
+    webhook: &WebhookRecord,
     body: Bytes,
     now_us: impl FnOnce() -> u64,
 ) -> Result<(), Failure> {
     let invalid = || Failure(Attempt::Refused("the webhook's URL or name is not valid".to_owned()));
     let url: client::Url = webhook.url.parse().map_err(|_| invalid())?;
-    // It has a share of its own, which the machine's calls do not use up.
+    // The webhook counts as a holder of its own in the sender's limits, so the machine's calls cannot use up its share.
     let holder = format!("{machine} {}", webhook.name).into();
-    let turn = sender.turn(holder, &url.origin().ascii_serialization(), body.len() as u64).await;
+    let permit = sender.turn(holder, &url.origin().ascii_serialization(), body.len() as u64).await;
     let headers = signatures::headers(webhook, &body, now_us());
     let headers = headers.into_iter().chain([("content-type", "application/json".to_owned())]);
     let headers = headers.map(|(name, value)| name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok()));
@@ -95,10 +96,10 @@ pub async fn post(
     let timeout = ATTEMPT_TIME_MAX;
     let reach = Reach::Everything;
     let request = client::Attempt { method, url, headers, body, timeout, reach, wants_content: false };
-    match sender.send(turn, Ok(Allowed::of_operator(request))).await.0 {
+    match sender.send(permit, Ok(Allowed::of_operator(request))).await.0 {
         Attempt::Responded(response, _) if (200..300).contains(&response.status) => Ok(()),
-        Attempt::Responded(response, asked_us) => {
-            Err(Failure(Attempt::Responded(response, asked_us.min(ASKED_US_MAX))))
+        Attempt::Responded(response, retry_after_us) => {
+            Err(Failure(Attempt::Responded(response, retry_after_us.min(ASKED_US_MAX))))
         }
         other => Err(Failure(other)),
     }

@@ -13,24 +13,25 @@ pub fn render(host: &HostState, page: &mut Page) {
     let directory = host.directory.current();
     let now_us = host.clock.now_us();
     // That of a prefix has the highest value of its machines.
-    let all = |value: &dyn Fn(&WebhookProgress) -> u64| {
+    let samples = |value: &dyn Fn(&WebhookProgress) -> u64| {
         let highest = |webhook| directory.webhook_progress(webhook).map(|(_, progress)| value(progress)).max();
-        let of = directory.webhooks.values().map(|one| (labels(&[("webhook", &one.name)]), highest(one).unwrap_or(0)));
-        of.collect::<Vec<_>>().into_iter()
+        let per_webhook =
+            directory.webhooks.values().map(|one| (labels(&[("webhook", &one.name)]), highest(one).unwrap_or(0)));
+        per_webhook.collect::<Vec<_>>().into_iter()
     };
     page.many(
         "telegraft_webhook_failing",
         "1 if a webhook's newest attempt has failed; `telegraft webhook list` says why.",
-        all(&|progress| u64::from(!progress.failure.is_empty())),
+        samples(&|progress| u64::from(!progress.failure.is_empty())),
     );
     page.many(
         "telegraft_webhook_stopped",
         "1 if a webhook sends nothing more, because of a gap or the status 410; `telegraft webhook list` says what to do.",
-        all(&|progress| u64::from(progress.stopped)),
+        samples(&|progress| u64::from(progress.stopped)),
     );
     page.many(
         "telegraft_webhook_lag_seconds",
         "Age of the oldest event that waits for a webhook's endpoint; 0 if none does.",
-        all(&|progress| lag_us(progress, now_us)).map(|(labels, lag_us)| (labels, seconds(lag_us))),
+        samples(&|progress| lag_us(progress, now_us)).map(|(labels, lag_us)| (labels, seconds(lag_us))),
     );
 }

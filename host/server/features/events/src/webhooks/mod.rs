@@ -46,7 +46,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of positions in one report, which must fit into a forwarded command with their failures.
 const REPORTS_MAX: usize = 500;
-/// Maximum number of machines for which this host sends the events of one webhook at once. Each holds a batch and a connection.
+/// Maximum number of machines for which this host sends the events of one webhook at once. Each holds a batch and a
+/// connection.
 const AT_ONCE_MAX: usize = 16;
 
 /// The tasks of one webhook.
@@ -125,13 +126,16 @@ impl Feature for Webhooks {
     }
 }
 
+/// Keeps one delivery running for each webhook of each machine that this host leads.
 async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
     let mut directory = machines.shared().host.directory.subscribe();
     let mut running = BTreeMap::new();
     loop {
         let state = directory.borrow_and_update().clone();
         let confirmations = &machines.shared().host.confirmations;
-        // A copy of a disk that reaches no other host leads the machines of which it has the only replica.
+        // A host that runs on a copy of a disk, and reaches no other host, still leads the machines of which it has the
+        // only replica. It must not send their webhooks, so nothing starts before a majority has confirmed this host
+        // once.
         let needs_majority =
             !state.webhooks.is_empty() && !confirmations.has_any() && machines.check_directory().is_ok();
         if needs_majority && confirmations.confirm().await.is_none() {
@@ -151,7 +155,8 @@ async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
     }
 }
 
-/// The tasks that should run now, by the ids of their webhooks.
+/// Returns the tasks that should run now, by the ids of their webhooks. Keeps those from `before` whose replica and
+/// term are unchanged, and starts the missing ones. The others end when they are dropped here.
 fn start_and_stop(
     machines: &Machines,
     deliveries: &Arc<Deliveries>,
@@ -172,8 +177,9 @@ fn start_and_stop(
             }
             let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);
             let running = earlier.remove(&record.group).filter(is_same).unwrap_or_else(|| {
-                let shared = (deliveries.clone(), tasks.turns.clone());
-                let delivery = Delivery::new(shared, (machine, record), webhook.clone(), leadership.term);
+                let permits = tasks.turns.clone();
+                let delivery =
+                    Delivery::new(deliveries.clone(), permits, machine, record, webhook.clone(), leadership.term);
                 let task = spawn_task("webhook", machines.shared().faults.clone(), delivery.run());
                 Running { machine: replica, term: leadership.term, task }
             });
@@ -184,6 +190,7 @@ fn start_and_stop(
     now
 }
 
+/// Proposes the queued progress of deliveries to the directory, at most once in [`REPORT_INTERVAL`].
 async fn report(deliveries: &Deliveries, directory: &Writes) {
     let mut unreported = deliveries.unreported.subscribe();
     while unreported.wait_for(|reports| !reports.is_empty()).await.is_ok() {
@@ -195,6 +202,7 @@ async fn report(deliveries: &Deliveries, directory: &Writes) {
                 tracing::debug!(refusal = %chain(&refusal), "the progress of webhooks was not recorded");
                 break;
             }
+            // Progress that has changed during the report stays for the next one.
             deliveries.unreported.send_modify(|now| {
                 for report in sent {
                     if now.get(&(report.id, report.group)) == Some(report) {

@@ -1,4 +1,4 @@
-//! What operators do with webhooks: they create, list, update and remove them. Owns that no reply has a secret.
+//! What operators do with webhooks: they create, list, update and remove them. No reply contains a secret.
 
 use std::time::Instant;
 
@@ -24,12 +24,12 @@ const TROUBLED_MAX: usize = 10;
 pub async fn create(
     machines: &Machines,
     subscriptions: &Subscriptions,
-    by: &Requester<'_>,
-    asked: NewWebhook,
+    requester: &Requester<'_>,
+    request: NewWebhook,
 ) -> Result<Webhook, Refusal> {
-    let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = asked;
+    let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = request;
     if request_bytes > 0 || omit_oversized {
-        check_level(machines, by).await?;
+        check_level(machines, requester).await?;
     }
     let (url, shown_url) = webhook_urls(&url)?;
     let mut record = WebhookRecord {
@@ -49,32 +49,35 @@ pub async fn create(
                 "each machine has its own positions, so a prefix's webhook takes no `after`",
             ));
         }
-        by.check_templates_level().await?;
-        (record.group, record.machines, record.since_us) = (DIRECTORY_GROUP, machine, by.host.clock.now_us());
+        requester.check_templates_level().await?;
+        record.group = DIRECTORY_GROUP;
+        record.machines = machine;
+        record.since_us = requester.host.clock.now_us();
     } else {
         let machine = machines.named_for_calls(&machine).await?;
-        let Position { index, number } = first_position(&*subscriptions.of(&machine)?, &after, by.deadline()).await?;
+        let Position { index, number } =
+            first_position(&*subscriptions.of(&machine)?, &after, requester.deadline()).await?;
         machine.check_name()?;
-        (record.group, record.progress) =
-            (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
+        record.group = machine.group.id;
+        record.progress = Some(WebhookProgress { index, number, ..Default::default() });
     }
-    record.origin = by.host.origin(record.group);
-    by.change_directory(Body::CreateWebhook(record.clone())).await?;
+    record.origin = requester.host.origin(record.group);
+    requester.change_directory(Body::CreateWebhook(record.clone())).await?;
     Ok(shown(machines, &record))
 }
 
 /// All webhooks by name, or only those of the machine `of_machine`.
-pub async fn list(machines: &Machines, by: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
-    let directory = machines.current_directory(by.deadline()).await?;
+pub async fn list(machines: &Machines, requester: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
+    let directory = machines.current_directory(requester.deadline()).await?;
     let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
         ("", _) => directory.webhooks.values().map(|record| shown(machines, record)).collect(),
         (_, None) => Vec::new(),
         (_, Some(machine)) => {
-            let of = |record: &WebhookRecord| Webhook {
+            let for_machine = |record: &WebhookRecord| Webhook {
                 held: waits(machines, machine, record).into(),
-                ..described(by.host, &directory, record, progress_in(record, machine))
+                ..described(requester.host, &directory, record, progress_in(record, machine))
             };
-            directory.webhooks_of(machine).map(|record| of(record)).collect()
+            directory.webhooks_of(machine).map(|record| for_machine(record)).collect()
         }
     };
     webhooks.sort_by(|one, other| one.name.cmp(&other.name));
@@ -82,30 +85,35 @@ pub async fn list(machines: &Machines, by: &Requester<'_>, of_machine: &str) -> 
 }
 
 /// Changes a webhook's secret or options.
-pub async fn update(machines: &Machines, by: &Requester<'_>, asked: UpdateWebhook) -> Result<Webhook, Refusal> {
-    let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized, skip_missed } = asked;
-    check_level(machines, by).await?;
+pub async fn update(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: UpdateWebhook,
+) -> Result<Webhook, Refusal> {
+    let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized, skip_missed } = request;
+    check_level(machines, requester).await?;
     let old_secret_until_us = match u64::from(overlap_seconds) {
-        // The clock of the machine's leader may be behind this one.
+        // Not the current time: a leader whose clock is behind this one would still sign with the old secret.
         0 => 0,
-        seconds => by.host.clock.now_us().saturating_add(seconds * 1_000_000),
+        seconds => requester.host.clock.now_us().saturating_add(seconds * 1_000_000),
     };
     let change =
         ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed };
-    by.change_directory(Body::ChangeWebhook(change)).await?;
-    Ok(by.host.directory.current().webhook(&name).map(|record| shown(machines, record)).unwrap_or_default())
+    requester.change_directory(Body::ChangeWebhook(change)).await?;
+    Ok(requester.host.directory.current().webhook(&name).map(|record| shown(machines, record)).unwrap_or_default())
 }
 
 /// Removes a webhook. Returns what it was.
-pub async fn remove(machines: &Machines, by: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
-    let known = machines.current_directory(by.deadline()).await?.webhook(&name).map(|record| shown(machines, record));
-    by.change_directory(Body::DropWebhook(DropWebhook { name })).await?;
-    Ok(known.unwrap_or_default())
+pub async fn remove(machines: &Machines, requester: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
+    let removed =
+        machines.current_directory(requester.deadline()).await?.webhook(&name).map(|record| shown(machines, record));
+    requester.change_directory(Body::DropWebhook(DropWebhook { name })).await?;
+    Ok(removed.unwrap_or_default())
 }
 
 /// Refuses what hosts of an earlier release would halt at.
-async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refusal> {
-    if machines.current_directory(by.deadline()).await?.level >= ClusterFeature::WebhookOptions.level() {
+async fn check_level(machines: &Machines, requester: &Requester<'_>) -> Result<(), Refusal> {
+    if machines.current_directory(requester.deadline()).await?.supports(ClusterFeature::WebhookOptions) {
         return Ok(());
     }
     let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \

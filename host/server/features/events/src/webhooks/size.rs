@@ -1,8 +1,8 @@
-//! How large a webhook's requests may be. An endpoint does not say what it takes, so the size halves when it may have been the
-//! reason for a failure, and doubles again while the endpoint keeps up.
+//! How large a webhook's requests may be. An endpoint does not say what it takes, so the size halves when it may have
+//! been the reason for a failure, and doubles again while the endpoint keeps up.
 
-/// Number of full requests that an endpoint must accept in a row before larger ones are tried. So an endpoint with a lower limit
-/// refuses at most one request in so many.
+/// Number of full requests that an endpoint must accept in a row before larger ones are tried. So an endpoint with a
+/// lower limit refuses at most one request in so many.
 const ACCEPTED_BEFORE_GROWTH: u32 = 16;
 
 /// The current maximum of a body with several events.
@@ -25,14 +25,16 @@ impl Size {
 
     /// Notes that a body with several events may have been too large.
     pub fn shrink(&mut self, body_bytes: usize) {
-        (self.bytes, self.accepted) = (body_bytes / 2, 0);
+        self.bytes = body_bytes / 2;
+        self.accepted = 0;
     }
 
     /// Notes that the endpoint has accepted a request for which more events were ready.
     pub fn accept_full(&mut self) {
         self.accepted += 1;
         if self.accepted == ACCEPTED_BEFORE_GROWTH {
-            (self.bytes, self.accepted) = ((self.bytes * 2).min(self.bytes_max), 0);
+            self.bytes = (self.bytes * 2).min(self.bytes_max);
+            self.accepted = 0;
         }
     }
 }
