@@ -35,8 +35,8 @@ use crate::{
 
 /// About what a download buffers of its storage's answer, in bytes.
 const BUFFER_BYTES: u64 = 256 << 10;
-/// How long the storage may take to begin its answer. With the wait for memory, this must stay well below the minute after which
-/// nginx takes a silent host out of service, for all requests, and asks the next one.
+/// How long the storage may take to begin its answer. With the wait for memory, this must stay well below the minute
+/// after which nginx takes a silent host out of service, for all requests, and asks the next one.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The body of a download.
@@ -63,7 +63,7 @@ pub async fn answer(
         state if link.group <= state.last_group => state,
         _ => machines.current_directory(machines.directory().writes.deadline(None)).await?,
     };
-    let is_own = |name: &str| project.machines.iter().any(|own| Selector(own).covers(name));
+    let is_own = |name: &str| project.machines.iter().any(|selector| Selector(selector).covers(name));
     let record = state.machines.get(&link.group).filter(|record| is_own(&record.name)).ok_or(Failed::Gone)?;
     let row = tasks::ask(machines, record, Task::Find(link.id.to_string())).await?.rows.pop().ok_or(Failed::Gone)?;
     let served = Served {
@@ -78,20 +78,21 @@ pub async fn answer(
     if range.is_empty() || request.method == Method::HEAD {
         return Ok(Response::from_parts(head, stream::empty().boxed()));
     }
-    let left = range.end - range.start;
-    let memory = files.room(Work::Download, &record.name, left.min(BUFFER_BYTES)).await?;
+    let remaining_bytes = range.end - range.start;
+    let memory = files.room(Work::Download, &record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
     let failed = |error: anyhow::Error| files.failed(&project.name, Work::Download, &error);
     let location = storage::open(files, host, directory, project).await.map_err(failed)?;
     let chunks = read(&location, &row, range).await.map_err(failed)?;
     files.clear(&project.name, Work::Download);
-    let sending = Sending { files: files.clone(), project: project.name.clone(), chunks, left, _memory: memory };
+    let sending =
+        Sending { files: files.clone(), project: project.name.clone(), chunks, left: remaining_bytes, _memory: memory };
     Ok(Response::from_parts(head, stream::try_unfold(sending, Sending::advance).boxed()))
 }
 
-async fn read(all: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Result<Chunks> {
+async fn read(root: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Result<Chunks> {
     let (project, origin) = parts_of(&row.location).context("a file's location is malformed")?;
-    let begun = timeout(BEGIN_TIME_MAX, streams::read(&all.within(project).within(origin), &row.id, range)).await;
-    let chunks = begun.ok().with_context(|| format!("the storage has not answered within {BEGIN_TIME_MAX:?}"))??;
+    let opened = timeout(BEGIN_TIME_MAX, streams::read(&root.within(project).within(origin), &row.id, range)).await;
+    let chunks = opened.ok().with_context(|| format!("the storage has not answered within {BEGIN_TIME_MAX:?}"))??;
     chunks.with_context(|| {
         format!(
             "{}/{} is missing. Copy it from the former storage, or after a restore from the bucket's old versions",

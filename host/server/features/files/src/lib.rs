@@ -1,12 +1,12 @@
-//! The files that users upload (docs/modules/files.md). A machine has a row for each, and its project's bucket has the bytes.
-//! The row exists before the object, can be attached only when that is complete, and outlasts it.
+//! The files that users upload (docs/modules/files.md). A machine has a row for each, and its project's bucket has the
+//! bytes. The row exists before the object, can be attached only when that is complete, and outlasts it.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `state` | what this host's transfers share, and the failures that it reports |
 //! | `storage` | how a project's bucket or folder is reached, and the names in it |
 //! | `tasks` | what hosts ask each other of a machine's rows |
-//! | `upload`, `download`, `failed` | the two transfers, and why they fail |
+//! | `upload`, `download`, `error` | the two transfers, and why they fail |
 //! | `links` | the proofs of links, and how long they last |
 //! | `spans` | which states of machines the scheduled backups can restore |
 //! | `claims` | which objects restored machines need of their originals |

@@ -1,5 +1,5 @@
-//! Signs and checks links. Their proof is `KEY.HASH`, by a key of secrets, so every host can check it. All links to a file within
-//! one period are equal, so browsers cache it, and live reads send nothing new.
+//! Signs and checks links. Their proof is `KEY.HASH`, by a key of secrets, so every host can check it. All links to a
+//! file within one period are equal, so browsers cache it, and live reads send nothing new.
 
 use std::{fmt, sync::Arc};
 
@@ -43,13 +43,15 @@ impl Linker for Signer {
     }
 }
 
-/// When a link expires that is made now. The periods of machines begin at different times, so their live reads do not all run at once.
+/// When a link expires that is made now. The periods of machines begin at different times, so their live reads do not
+/// all run at once.
 fn expiry(group: u64, now_s: u64) -> u64 {
     now_s + 2 * PERIOD_S - (now_s + group % PERIOD_S) % PERIOD_S
 }
 
 fn proof(keys: &Keys, key_id: &str, cluster: &str, link: &Link) -> Option<String> {
-    // Deployers see the keyed hashes of texts that they choose. No text begins with 0xff.
+    // Deployers see the keyed hashes of texts that they choose. No UTF-8 text begins with 0xff, so none of those is a
+    // proof.
     let hash = keys.hash(key_id, &[&b"\xfflink"[..], cluster.as_bytes(), link.path().as_bytes()].concat())?;
     Some(format!("{key_id}.{hash}"))
 }

@@ -1,12 +1,13 @@
-//! When an object may go. That no row names it is never a reason: this cluster may be an old copy. All of this must hold:
+//! When an object may be removed from the storage. That no row names it is never a reason, because this cluster may be
+//! an old copy. An object is *free* if the first two of these rules hold, and is removed if all three do:
 //!
-//! 1. The machine that it was uploaded to is done with it. Either that machine is not held, has deleted the file `keep_deleted`
-//!    ago, and no scheduled backup leads to a state with it. Or the machine and all its backups have been gone for `keep_deleted`.
-//!    A file that no state can attach any more waits for no backup.
-//! 2. No heir has a [claim](crate::claims) on it. An heir gives that up by the same rule.
-//! 3. The last round has found the same. A backup or a restore that was under way then is visible now.
+//! 1. The machine that it was uploaded to is done with it. Either that machine is not held, has deleted the file
+//!    `keep_deleted` ago, and no scheduled backup leads to a state with it. Or the machine and all its backups have been
+//!    gone for `keep_deleted`. A file that no state can attach any more waits for no backup.
+//! 2. No restored machine has a [claim](crate::claims) on it. A claimant gives up its claim by the first rule.
+//! 3. The previous round has also found it free. A backup or a restore that was under way then is visible now.
 //!
-//! None of it becomes false again, so a deposed leader does no harm.
+//! None of these becomes false again, so a deposed leader that is still removing objects does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,16 +42,16 @@ type Spans = BTreeMap<String, Vec<BackupSpan>>;
 /// What a machine has of a project's objects.
 #[derive(Default)]
 struct Rows {
-    /// By their uploaders.
+    /// The files that were uploaded to other machines, by the origins of those.
     inherited: Ids,
-    /// Those that it is done with, and whether each is its own.
+    /// The files that the machine is done with, and for each whether it was uploaded to this machine.
     done: Vec<(FileId, bool)>,
 }
 
 /// One look at a project's storage.
 pub struct Round<'r> {
     pub machines: &'r Machines,
-    /// It was current when the round began, so it has the heir of each machine that was replaced.
+    /// Current when the round began. So if a machine was replaced by a restored one, this state has the claimant.
     pub directory: &'r State,
     pub project: &'r str,
     pub storage: &'r FileStorage,
@@ -60,22 +61,24 @@ pub struct Round<'r> {
 }
 
 impl Round<'_> {
-    /// Records the claims of the heirs after a group. Fails at the end if one has not answered, which may need any object.
+    /// Records the claims of the restored machines whose groups are above `after`. If one does not answer, this goes on
+    /// with the others, but then fails, because that machine may need any object.
     pub async fn claim(&self, after: u64) -> Result<Claims> {
         let mut claims = Claims::read(&self.location, after).await?;
         let mut outcome = Ok(());
-        let mut before: BTreeMap<String, Ids> = BTreeMap::new();
-        for (uploader, heir) in claims.pairs() {
-            before.entry(heir).or_default().insert(uploader, Vec::new());
+        // Each existing claim begins as an empty list, so that it is removed unless the survey still finds such rows.
+        let mut emptied: BTreeMap<String, Ids> = BTreeMap::new();
+        for (uploader, claimant) in claims.pairs() {
+            emptied.entry(claimant).or_default().insert(uploader, Vec::new());
         }
         for record in self.records(|record| record.group > after && is_heir(record)) {
-            let heir = self.origin(record);
+            let claimant = self.origin(record);
             match self.survey(record, None).await {
                 Ok(rows) => {
-                    let mut all = before.remove(&heir).unwrap_or_default();
-                    all.extend(rows.inherited);
-                    for (uploader, ids) in all {
-                        claims.set(&uploader, &heir, &ids).await?;
+                    let mut needed = emptied.remove(&claimant).unwrap_or_default();
+                    needed.extend(rows.inherited);
+                    for (uploader, ids) in needed {
+                        claims.set(&uploader, &claimant, &ids).await?;
                     }
                 }
                 Err(error) => outcome = Err(error),
@@ -84,14 +87,18 @@ impl Round<'_> {
         outcome.map(|()| claims)
     }
 
-    /// Removes the files that are free, and were so `before`. Returns those that are free for the first time, and counts the others.
-    pub async fn remove(&self, mut claims: Claims, before: &Ids, removed: &mut u64) -> Result<Ids> {
+    /// Removes the files that are free now, and were free in the previous round too. Returns the files that are free
+    /// for the first time, which the next round gets as `previously_free`. Adds to the count `removed` even if it fails
+    /// later.
+    pub async fn remove(&self, mut claims: Claims, previously_free: &Ids, removed: &mut u64) -> Result<Ids> {
         let mut free = Ids::new();
         if self.directory.holds_new_machines || timed(is_missing(&self.location)).await? {
             return Ok(free);
         }
         let spans = self.spans().await?;
-        let was_free = |origin: &str, id: FileId| before.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok());
+        let was_free =
+            |origin: &str, id: FileId| previously_free.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok());
+        // First the objects of machines that no longer exist, which only a listing of the storage finds.
         for origin in self.ended(&mut claims, &spans).await? {
             let unclaimed =
                 |name: String| FileId::parse(name.trim_end_matches(DRAFT)).filter(|id| !claims.has(&origin, *id));
@@ -102,6 +109,8 @@ impl Round<'_> {
             self.remove_objects(&origin, &due, removed).await?;
             free.insert(origin, new);
         }
+        // Then those of existing machines. A row is forgotten only after its object is gone, or belongs to another
+        // machine.
         for record in self.records(|_| true) {
             let origin = self.origin(record);
             let own_spans = spans.get(&origin).map_or(&[][..], Vec::as_slice);
@@ -110,10 +119,10 @@ impl Round<'_> {
             done.retain(|(id, _)| !claims.has(&origin, *id));
             let (due, new): (Vec<_>, Vec<_>) =
                 done.into_iter().take(REMOVALS_MAX).partition(|(id, _)| was_free(&origin, *id));
-            for some in due.chunks(ROWS_MAX) {
-                let own: Vec<_> = some.iter().filter(|(_, is_own)| *is_own).map(|(id, _)| *id).collect();
-                self.remove_objects(&origin, &own, removed).await?;
-                let ids = some.iter().map(|(id, _)| id.to_string()).collect();
+            for chunk in due.chunks(ROWS_MAX) {
+                let own_ids: Vec<_> = chunk.iter().filter(|(_, is_own)| *is_own).map(|(id, _)| *id).collect();
+                self.remove_objects(&origin, &own_ids, removed).await?;
+                let ids = chunk.iter().map(|(id, _)| id.to_string()).collect();
                 tasks::change(self.machines, record, Change::Forget(ForgetFiles { ids })).await?;
             }
             free.insert(origin, new.into_iter().map(|(id, _)| id).collect());
@@ -134,7 +143,7 @@ impl Round<'_> {
 
     /// Reads a machine's rows. Without the spans of its backups, it is done with none.
     async fn survey(&self, record: &MachineRecord, spans: Option<&[BackupSpan]>) -> Result<Rows> {
-        let own = self.origin(record);
+        let own_origin = self.origin(record);
         let mut rows = Rows::default();
         let mut after = String::new();
         loop {
@@ -143,11 +152,11 @@ impl Round<'_> {
             for row in &reply.rows {
                 let place = parts_of(&row.location).filter(|(project, _)| *project == self.project);
                 let (Some((_, uploader)), Some(id)) = (place, FileId::parse(&row.id)) else { continue };
-                if uploader != own {
+                if uploader != own_origin {
                     rows.inherited.entry(uploader.to_owned()).or_default().push(id);
                 }
                 if !reply.is_held && spans.is_some_and(|spans| is_done(row, self.storage, self.now_us, spans)) {
-                    rows.done.push((id, uploader == own));
+                    rows.done.push((id, uploader == own_origin));
                 }
             }
             if reply.next.is_empty() {
@@ -172,14 +181,18 @@ impl Round<'_> {
         Ok(spans)
     }
 
-    /// The machines that have been gone for long enough, with their backups. Ends their claims.
+    /// The origins of the machines that have been gone for `keep_deleted`, with all their backups. Also ends their
+    /// claims.
+    ///
+    /// The storage has a mark with the time since which each was found gone. This creates the missing marks, and
+    /// removes those of machines that have a backup again, or have left nothing behind.
     async fn ended(&self, claims: &mut Claims, spans: &Spans) -> Result<BTreeSet<String>> {
         let marks = self.location.within("_dropped");
         let pairs = claims.pairs();
         let cluster = self.machines.shared().host.cluster_prefix();
         let is_gone = |origin: &str| is_dropped(origin, &cluster, self.directory, &self.storage.former_clusters);
         let mut gone: BTreeSet<String> = timed(self.location.inner()).await?.into_iter().collect();
-        gone.extend(pairs.iter().map(|(_, heir)| heir.clone()));
+        gone.extend(pairs.iter().map(|(_, claimant)| claimant.clone()));
         gone.retain(|origin| is_gone(origin) && !spans.contains_key(origin));
         let mut unmarked = gone.clone();
         let mut ended = BTreeSet::new();
@@ -196,9 +209,9 @@ impl Round<'_> {
         for origin in unmarked {
             put(&marks, &format!("{origin}-{}", self.now_us), Vec::new()).await?;
         }
-        for (uploader, heir) in pairs {
-            if ended.contains(&heir) {
-                claims.set(&uploader, &heir, &[]).await?;
+        for (uploader, claimant) in pairs {
+            if ended.contains(&claimant) {
+                claims.set(&uploader, &claimant, &[]).await?;
             }
         }
         Ok(ended)
@@ -206,9 +219,9 @@ impl Round<'_> {
 
     async fn remove_objects(&self, origin: &str, ids: &[FileId], removed: &mut u64) -> Result<()> {
         let place = &self.location.within(origin);
-        for some in ids.chunks(AT_ONCE) {
-            let some: Vec<String> = some.iter().map(FileId::to_string).collect();
-            let removals: Vec<_> = some.iter().map(|id| storage::remove(place, id)).collect();
+        for chunk in ids.chunks(AT_ONCE) {
+            let chunk: Vec<String> = chunk.iter().map(FileId::to_string).collect();
+            let removals: Vec<_> = chunk.iter().map(|id| storage::remove(place, id)).collect();
             *removed += futures::future::try_join_all(removals).await?.len() as u64;
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! The directory's leader has a task for each project with files, which records the claims of new heirs at once, and removes objects
-//! at intervals. A successor needs nothing of it.
+//! The directory's leader has a task for each project with files. It records the claims of newly restored machines at
+//! once, and removes objects at intervals. A new leader needs nothing from the old one's task.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,10 @@ pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
             }
             stays
         });
-        for (project, storage) in wanted.iter().filter(|_| leads) {
+        if !leads {
+            continue;
+        }
+        for (project, storage) in &wanted {
             running.entry(project.clone()).or_insert_with(|| {
                 let files = files.clone();
                 let faults = machines.shared().faults.clone();
@@ -72,30 +75,34 @@ struct Rounds {
     files: Arc<Files>,
     machines: Arc<Machines>,
     project: String,
-    /// The group up to which all heirs have their claims.
+    /// The group up to which all restored machines have their claims.
     claimed: u64,
     /// What the last round has found free.
     free: Ids,
 }
 
 impl Rounds {
+    /// Runs a round that removes objects after each `pause`, and one that only records claims whenever a machine was
+    /// restored. After a failure, it backs off.
     async fn run(mut self, pause: Duration) {
         let mut due = Instant::now();
         let mut retry_pause = INTERVAL;
         loop {
             let removes = Instant::now() >= due;
-            let known = self.machines.shared().host.directory.current().last_group;
+            let last_group = self.machines.shared().host.directory.current().last_group;
             if !removes && !self.has_new_heirs() {
                 beat::wait(INTERVAL).await;
             } else if let Err(error) = Box::pin(self.round(removes)).await {
                 self.files.failed(&self.project, Work::Removal, &error);
                 retry_pause = (retry_pause * 2).min(RETRY_PAUSE_MAX).min(pause);
                 due = due.max(Instant::now() + retry_pause);
-                // An heir that does not answer must not delay the claim of the next one.
+                // The pause ends early for a newly restored machine: one that does not answer must not delay the next
+                // claim.
                 let end = Instant::now() + retry_pause;
                 loop {
                     beat::wait(INTERVAL).await;
-                    if Instant::now() >= end || has_heirs(&self.machines.shared().host.directory.current(), known) {
+                    if Instant::now() >= end || has_heirs(&self.machines.shared().host.directory.current(), last_group)
+                    {
                         break;
                     }
                 }
@@ -109,6 +116,7 @@ impl Rounds {
         }
     }
 
+    /// Whether a machine was restored whose claim is not recorded yet. If not, advances `claimed`.
     fn has_new_heirs(&mut self) -> bool {
         let directory = self.machines.shared().host.directory.current();
         let has_any = has_heirs(&directory, self.claimed);
@@ -118,6 +126,7 @@ impl Rounds {
         has_any
     }
 
+    /// Records the new claims. If it `removes`, updates all claims and removes objects.
     async fn round(&mut self, removes: bool) -> Result<()> {
         let machines = &*self.machines;
         let host = &self.machines.shared().host;

@@ -20,7 +20,7 @@ pub async fn of_host(host: &HostState) -> Result<Vec<BackupSpan>> {
     let folder = host.settings.backups.folder.clone();
     let Some(all) = spawn_blocking(move || Location::of_backups(&folder)).await?? else { return Ok(Vec::new()) };
     let mut names = all.possibly_inner().await?;
-    // Only root may list the latter, which a disk of its own has.
+    // A file system of its own has `lost+found`, which only root may list.
     names.retain(|name| name != RECORDS && name != "lost+found");
     let lists = stream::iter(names).map(|name| of_name(host, all.within(&name), machine_of(&name)));
     lists.buffer_unordered(AT_ONCE).try_concat().await

@@ -58,8 +58,8 @@ struct Memory {
 
 impl Memory {
     fn new(bytes: u64) -> Self {
-        let of = |bytes: u64| Shares::of_bytes(bytes.max(4 * PART_BYTES));
-        Self { long_uploads: of(bytes), short_uploads: of(bytes / 2), downloads: of(bytes) }
+        let pool = |bytes: u64| Shares::of_bytes(bytes.max(4 * PART_BYTES));
+        Self { long_uploads: pool(bytes), short_uploads: pool(bytes / 2), downloads: pool(bytes) }
     }
 
     async fn take(&self, work: Work, machine: &str, bytes: u64) -> Option<Share> {
@@ -82,7 +82,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Creates the feature within the host's budget of memory, which must be set by now. `keys` sign links, and decrypt credentials.
+    /// Creates the feature within the host's budget of memory, which must be set by now. `keys` sign links, and decrypt
+    /// credentials.
     pub fn new(keys: Arc<KeyFile>) -> Arc<Self> {
         Arc::new(Self {
             keys,

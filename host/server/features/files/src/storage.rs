@@ -1,10 +1,11 @@
-//! A project's bucket or folder. A bucket is reached like any server that a module calls, with a secret that is bound to it.
+//! A project's bucket or folder. A bucket is reached like any server that a module calls, with a secret that is bound
+//! to it.
 //!
 //! | name | what |
 //! |---|---|
 //! | `PROJECT/ORIGIN/ID` | a file that was uploaded to the machine of this origin. It never changes |
 //! | `PROJECT/ORIGIN/ID.part` | its draft |
-//! | `PROJECT/_claims/ORIGIN-HEIR` | the ids of those that another machine needs: sorted, 16 bytes each, big-endian |
+//! | `PROJECT/_claims/ORIGIN-CLAIMANT` | the ids of the origin's files that a restored machine needs: sorted, 16 bytes each, big-endian |
 //! | `PROJECT/_dropped/ORIGIN-TIME` | empty. Since this microsecond, neither the machine nor a backup of it has been seen |
 
 use std::{path::PathBuf, time::Duration};
@@ -49,8 +50,8 @@ pub fn check_host(host: &HostState, storage: &FileStorage) -> Result<(), &'stati
     if storage.bucket.is_empty() && folders(host).is_none() { Err(ONE_HOST) } else { Ok(()) }
 }
 
-/// Where the folders are that projects name; `None` if other hosts have their own. Those of `telegraft dev` share one, and an operator
-/// may link to one.
+/// The folder that has the `folder` of each project. `None` unless all hosts see the same one, which is the case for a
+/// single host, for the hosts of `telegraft dev`, and if an operator has made it a symbolic link.
 fn folders(host: &HostState) -> Option<PathBuf> {
     block_in_place(|| {
         let data = host.settings.data_dir.as_path();

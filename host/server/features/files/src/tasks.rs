@@ -58,18 +58,19 @@ pub(crate) async fn ask(machines: &Machines, record: &MachineRecord, task: Task)
     // The machine may have moved during a long upload.
     let mut voters =
         host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
+    // This host first, then those that are connected.
     voters.sort_by_key(|id| (*id != host.id(), host.is_missed(*id)));
-    let mut last = Refusal::new(Cause::NoSuchTarget, "the machine was dropped");
+    let mut last_refusal = Refusal::new(Cause::NoSuchTarget, "the machine was dropped");
     for id in voters.into_iter().cycle().take(ATTEMPTS_MAX) {
         match ask_host(machines, id, task.clone()).await {
             Err(refusal) if matches!(refusal.cause.code(), Code::Unavailable | Code::DeadlineExceeded) => {
-                last = refusal
+                last_refusal = refusal
             }
             answer => return answer,
         }
         sleep(PAUSE).await;
     }
-    Err(last)
+    Err(last_refusal)
 }
 
 /// Has one host carry out a task.
@@ -98,10 +99,8 @@ pub async fn carry_out(
     let host = &machines.shared().host;
     let mut reply = FileTaskReply::default();
     let directory = host.directory.current();
-    let found = machines
-        .of_group(group)
-        .zip(directory.machines.get(&group))
-        .filter(|_| directory.supports(ClusterFeature::Files));
+    let replica = machines.of_group(group).zip(directory.machines.get(&group));
+    let found = if directory.supports(ClusterFeature::Files) { replica } else { None };
     let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
     match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
         (Task::Backups(_), _) => {

@@ -1,5 +1,5 @@
-//! An upload that a module has allowed: reserves its quota in the machine's log, passes its bytes on part by part, and commits what
-//! they were. If this host ends meanwhile, the reservation expires, and its row leads to what is left.
+//! An upload that a module has allowed: reserves its quota in the machine's log, passes its bytes on part by part, and
+//! commits what they were. If this host ends meanwhile, the reservation expires, and its row leads to what is left.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -37,7 +37,8 @@ use crate::{
 
 /// How long the rest of a refused body is read.
 const LINGER_TIME: Duration = Duration::from_secs(10);
-/// A body of up to this size arrives within that time at the lowest rate of a transfer, so its sender hears any refusal.
+/// A body of up to this size arrives within [`LINGER_TIME`] even at the lowest rate of a transfer, so its sender sees
+/// any refusal, and need not ask for the quota beforehand.
 const HEARD_BYTES_MAX: u64 = 512 << 10;
 
 /// The body of an upload.
@@ -53,7 +54,8 @@ impl Incoming {
         Self { body, rest: Bytes::new() }
     }
 
-    /// Reads and drops what still arrives. If the connection closed at once, a browser or a proxy would lose the response.
+    /// Reads and drops what still arrives. If the connection closed at once, a browser or a proxy would lose the
+    /// response.
     pub fn linger(self) {
         let mut body = self.body;
         tokio::spawn(timeout(LINGER_TIME, async move { while let Some(Ok(_)) = body.frame().await {} }));
@@ -125,6 +127,8 @@ impl Upload {
         task.await.map_err(|error| Refusal::panicked("an upload", error))?
     }
 
+    /// Reserves the quota, writes the object, and commits its row. If the transfer fails, frees the quota and removes
+    /// what was written.
     async fn store(&self, body: &mut Incoming) -> Result<CommitFile, Failed> {
         let host = &self.machines.shared().host;
         let size = self.offer.size;
@@ -167,20 +171,21 @@ impl Upload {
         storage::open(&self.files, host, &directory, &self.project).await
     }
 
+    /// Passes the body on to the storage part by part, and hashes it. Returns the change that commits the file.
     async fn send(&self, place: &Location, id: &str, body: &mut Incoming) -> Result<CommitFile, Failed> {
         let size = self.offer.size;
         let failed = |error: anyhow::Error| self.failed(&error);
         let mut writer = timed(Writer::begin(place, id, &format!("{id}{DRAFT}"))).await.map_err(failed)?;
-        let mut left = size;
+        let mut remaining_bytes = size;
         let mut hash = Context::new(&SHA256);
         let mut content_type = String::new();
         let last = loop {
-            timed(self.check_space(place, left)).await.map_err(failed)?;
-            let bytes = left.min(PART_BYTES);
+            timed(self.check_space(place, remaining_bytes)).await.map_err(failed)?;
+            let bytes = remaining_bytes.min(PART_BYTES);
             let time = self.machines.shared().host.ports.bounds.transfer_time(bytes);
             let part = timeout(time, body.part(bytes as usize)).await.map_err(|_| Failed::TooSlow)?;
             let mut part = part.ok_or(Failed::BrokeOff)?;
-            if left == size {
+            if remaining_bytes == size {
                 content_type = true_type(&self.offer.content_type, &part).to_owned();
             }
             let hashed = spawn_blocking(move || {
@@ -188,8 +193,8 @@ impl Upload {
                 (hash, part)
             });
             (hash, part) = hashed.await.map_err(|error| Refusal::panicked("a file's digest", error))?;
-            left -= bytes;
-            if left == 0 {
+            remaining_bytes -= bytes;
+            if remaining_bytes == 0 {
                 break part;
             }
             timed(writer.add(part)).await.map_err(failed)?;
@@ -204,9 +209,9 @@ impl Upload {
     /// A folder may be on the disk of the log, which files must not fill.
     async fn check_space(&self, place: &Location, bytes: u64) -> anyhow::Result<()> {
         let Location::Folder(folder) = place.clone() else { return Ok(()) };
-        let left = spawn_blocking(move || free_bytes(&folder)).await??.saturating_sub(bytes);
+        let free_afterward = spawn_blocking(move || free_bytes(&folder)).await??.saturating_sub(bytes);
         ensure!(
-            left >= self.machines.shared().host.settings.disk.free_alarm,
+            free_afterward >= self.machines.shared().host.settings.disk.free_alarm,
             "less than disk.free_alarm would be free"
         );
         Ok(())
