@@ -1,5 +1,8 @@
-//! One turn of a rollout, as its driver works on machines: several at a time, with retries, and with their outcomes reported in
-//! batches. An outcome that is lost with its driver costs only another step.
+//! One turn of a rollout, as its driver works on machines: several at a time, with retries, and with their outcomes
+//! reported in batches. An outcome that is lost with its driver costs only another step.
+//!
+//! A *turn* begins each time that a rollout is started, resumed or rolled back, and ends when it stops running. Tasks
+//! name their turn, so that hosts refuse those of an earlier one.
 
 use std::{
     collections::VecDeque,
@@ -17,7 +20,10 @@ use telegraft_proto::internal::{
 use telegraft_server_member::host::state::HostState;
 use tokio::time::{sleep, sleep_until};
 
-use crate::tasks::{TASK_TIME_MAX, Worker};
+use crate::{
+    peers::TurnId,
+    tasks::{TASK_TIME_MAX, Worker},
+};
 
 /// Interval between two reports, and pause before anything is tried again.
 pub const INTERVAL: Duration = Duration::from_millis(200);
@@ -69,8 +75,8 @@ impl Attempt {
 pub struct Turn {
     /// Carries out the tasks.
     pub worker: Worker,
-    /// The rollout's number, and the turn.
-    pub id: (u64, u64),
+    /// Which turn of which rollout this is.
+    pub id: TurnId,
 }
 
 impl Turn {
@@ -82,7 +88,8 @@ impl Turn {
     /// The rollout's record, as long as the turn lasts and this host leads.
     pub fn record(&self) -> Option<Arc<RolloutRecord>> {
         let leads = self.worker.machines.directory().group.leads();
-        self.host().directory.current().rollouts.get(&self.id.0).filter(|one| leads && one.runs_in(self.id.1)).cloned()
+        let directory = self.host().directory.current();
+        directory.rollouts.get(&self.id.rollout).filter(|rollout| leads && rollout.runs_in(self.id.turn)).cloned()
     }
 
     /// Waits for `work`, unless the turn ends first.
@@ -99,17 +106,17 @@ impl Turn {
         }
     }
 
-    /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over, or when
-    /// too many machines have refused. Returns those that have passed.
+    /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over,
+    /// or when too many machines have refused. Returns those that have passed.
     pub async fn work(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut refusals_left = self.refusals_allowed();
-        let new = |&group| Waiting { group, due: begun, first_tried: None, failures: 0, failing_since: None };
+        let new = |&group| Waiting { group, due: started_at, first_tried: None, failures: 0, failing_since: None };
         let mut queue = groups.iter().map(new).collect::<VecDeque<_>>();
         let mut under_way = FuturesUnordered::new();
         let mut passed = Vec::new();
         let mut outcomes = RolloutOutcomes::default();
-        let mut next_report = begun + INTERVAL;
+        let mut next_report = started_at + INTERVAL;
         loop {
             if refusals_left.is_none() || self.record().is_none() {
                 queue.clear();
@@ -120,7 +127,7 @@ impl Turn {
             if under_way.is_empty() && queue.is_empty() {
                 break;
             }
-            let (waiting, attempt) = tokio::select! {
+            let (machine, attempt) = tokio::select! {
                 biased;
                 () = sleep_until(next_report.into()) => {
                     self.report_outcomes(&mut outcomes).await;
@@ -129,7 +136,7 @@ impl Turn {
                 }
                 Some(ended) = under_way.next() => ended,
             };
-            let group = waiting.group;
+            let group = machine.group;
             match attempt {
                 Attempt::Passed(reached) => {
                     reached.add_to(&mut outcomes, group);
@@ -140,8 +147,8 @@ impl Turn {
                     refusals_left = refusals_left.and_then(|left| left.checked_sub(1));
                 }
                 Attempt::Gone => {}
-                Attempt::Busy | Attempt::Failed(_) => match self.again(waiting, attempt) {
-                    Ok(waiting) => queue.push_back(waiting),
+                Attempt::Busy | Attempt::Failed(_) => match self.again(machine, attempt) {
+                    Ok(machine) => queue.push_back(machine),
                     Err(why) => Reached::Unavailable(&why).add_to(&mut outcomes, group),
                 },
             }
@@ -152,7 +159,8 @@ impl Turn {
         passed
     }
 
-    /// How many more machines may refuse without stopping the rollout. A rollback returns as many as it can.
+    /// How many more machines may refuse without stopping the rollout. `None` if too many have refused, or the turn is
+    /// over. A rollback has no such limit, so that it returns as many machines as it can.
     fn refusals_allowed(&self) -> Option<u32> {
         let rollout = self.record()?;
         let allowed = if rollout.back.is_some() { u32::MAX } else { rollout.max_failures };
@@ -163,11 +171,14 @@ impl Turn {
         let Some(machine) = self.host().directory.current().machines.get(&waiting.group).cloned() else {
             return (waiting, Attempt::Gone);
         };
-        let asked = self.worker.ask(self.worker.host_for(&machine, waiting.failures), self.id, task(waiting.group));
-        (waiting, asked.await.map_or_else(|refusal| Attempt::Failed(refusal.told()), Attempt::of))
+        let reply_future =
+            self.worker.ask(self.worker.host_for(&machine, waiting.failures), self.id, task(waiting.group));
+        (waiting, reply_future.await.map_or_else(|refusal| Attempt::Failed(refusal.told()), Attempt::of))
     }
 
-    /// Schedules the next attempt, or says why the machine is given up.
+    /// Schedules the next attempt after one that has failed or found the machine busy, or says why the machine is given
+    /// up. Failures must have lasted for `requests.timeout_max` and [`ATTEMPTS_MIN`] attempts. A machine may be busy
+    /// for longer.
     fn again(&self, mut waiting: Waiting, attempt: Attempt) -> Result<Waiting, String> {
         let now = Instant::now();
         let first_tried = *waiting.first_tried.get_or_insert(now);
@@ -182,7 +193,8 @@ impl Turn {
         } else if now - first_tried > TASK_TIME_MAX {
             return Err("it is still applying an entry, or waits for disk space that others have reserved".to_owned());
         } else {
-            (waiting.failures, waiting.failing_since) = (0, None);
+            waiting.failures = 0;
+            waiting.failing_since = None;
         }
         Ok(Waiting { due: now + INTERVAL, ..waiting })
     }
@@ -199,7 +211,7 @@ impl Turn {
 
     /// Reports to the directory. Returns whether this host has applied the report.
     pub async fn report(&self, report: ReportRollout) -> bool {
-        let (number, turn) = self.id;
+        let TurnId { rollout: number, turn } = self.id;
         let directory = &self.worker.machines.directory().writes;
         let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
         let deadline = directory.deadline(None);

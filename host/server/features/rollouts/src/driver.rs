@@ -1,5 +1,6 @@
-//! Drives the running rollouts while this host leads the directory. Owns the order of their work: all hosts compile the module,
-//! a few machines try it in dry runs and then activate it, and the rest follow. A rollback has only the last stage.
+//! Drives the running rollouts while this host leads the directory. A rollout has three stages: all hosts compile the
+//! module, a few machines try it in dry runs and then activate it, and the rest follow. A rollback has only the last
+//! stage.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -12,6 +13,7 @@ use tokio::time::sleep;
 use crate::{
     batches::{INTERVAL, Turn},
     first,
+    peers::TurnId,
     tasks::Worker,
 };
 
@@ -24,7 +26,7 @@ pub async fn drive_rollouts(worker: Worker) {
     loop {
         let state = states.borrow_and_update().clone();
         for rollout in state.rollouts.values() {
-            let turn = Turn { worker: worker.clone(), id: (rollout.number, rollout.turn) };
+            let turn = Turn { worker: worker.clone(), id: TurnId { rollout: rollout.number, turn: rollout.turn } };
             if turn.record().is_some() && driven.insert(turn.id) {
                 drivers.push(drive(turn));
             }
@@ -40,15 +42,16 @@ pub async fn drive_rollouts(worker: Worker) {
 }
 
 /// Works until the turn is over, or this host no longer leads. Returns the turn's id.
-async fn drive(turn: Turn) -> (u64, u64) {
-    let number = turn.id.0;
+async fn drive(turn: Turn) -> TurnId {
+    let number = turn.id.rollout;
     let mut is_compiled = false;
     tracing::info!(number, "this host drives a rollout");
     while let Some(rollout) = turn.record() {
         let state = turn.host().directory.current();
         let pending = state.reached(&rollout).filter(|(_, reached)| *reached == Reached::Pending);
         let pending: Vec<u64> = pending.map(|(machine, _)| machine.group).collect();
-        // Without machines, only templates get the module. The calls to their first machine must not wait for a compiler either.
+        // Without machines, only templates get the module. The calls to their first machine must not wait for a
+        // compiler either.
         let needs_code = rollout.back.is_none() && (!pending.is_empty() || rollout.stage() == Stage::Compiling);
         let has_progressed = if needs_code && !is_compiled {
             is_compiled = turn.unless_over(compile(&turn)).await == Some(true);
@@ -78,17 +81,17 @@ async fn drive(turn: Turn) -> (u64, u64) {
 
 /// Has all hosts that are up compile the module. Stops the rollout if one cannot, and returns whether it may go on.
 async fn compile(turn: &Turn) -> bool {
-    let all = join_all(turn.worker.hosts().into_iter().map(|id| compile_on(turn, id))).await;
-    let Some(stop) = all.into_iter().flatten().next() else { return true };
+    let failures = join_all(turn.worker.hosts().into_iter().map(|id| compile_on(turn, id))).await;
+    let Some(stop) = failures.into_iter().flatten().next() else { return true };
     turn.report(ReportRollout { stop, ..ReportRollout::default() }).await;
     false
 }
 
-/// Returns why a host cannot compile the module. One that does not answer, or whose disk has stalled, compiles it when it
-/// applies the first activation.
+/// Returns why a host cannot compile the module. One that does not answer, or whose disk has stalled, compiles it when
+/// it applies the first activation.
 async fn compile_on(turn: &Turn, id: NodeId) -> Option<String> {
-    let begun = Instant::now();
-    while !turn.host().is_missed(id) && begun.elapsed() < turn.host().settings.requests.timeout_max {
+    let started_at = Instant::now();
+    while !turn.host().is_missed(id) && started_at.elapsed() < turn.host().settings.requests.timeout_max {
         if let Ok(reply) = turn.worker.ask(id, turn.id, Task::Compile(true)).await {
             return (!reply.refused.is_empty())
                 .then(|| format!("host {id} cannot compile the module: {}", reply.refused));
@@ -98,8 +101,8 @@ async fn compile_on(turn: &Turn, id: NodeId) -> Option<String> {
     None
 }
 
-/// Tries the module on a few machines, and activates it on those. Returns whether the rest may follow. If all of them have
-/// failed and the rollout goes on, others are chosen next.
+/// Tries the module on a few machines, and activates it on those. Returns whether the rest may follow. If all of them
+/// have failed and the rollout goes on, others are chosen next.
 async fn try_first(turn: &Turn, rollout: &RolloutRecord, pending: &[u64]) -> bool {
     let enter = async |stage: Stage, first: Vec<u64>| {
         turn.record().is_some()

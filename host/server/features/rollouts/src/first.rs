@@ -7,19 +7,29 @@ use std::{
 
 use telegraft_proto::internal::SurveyedMachine;
 
-/// Number of machines that are tried at least, if there are so many, and at most. Dry runs are made one at a time.
-const FIRST: (usize, usize) = (3, 8);
+/// Number of machines that are tried at least, if there are so many.
+const FIRST_MACHINES_MIN: usize = 3;
+/// Number of machines that are tried at most. Dry runs are made one at a time.
+const FIRST_MACHINES_MAX: usize = 8;
 
-/// Chooses among the `pending` groups that lack the module with this digest: the largest ones, and the largest one with each
-/// other module, because its migration differs. The largest comes first, and one that no host has described last.
+/// Chooses among the `pending` groups that lack the module with this digest: the largest ones, and the largest one with
+/// each other module, because its migration differs. The largest comes first, and one that no host has described last.
 pub fn choose(pending: &[u64], surveyed: &BTreeMap<u64, SurveyedMachine>, digest: &[u8]) -> Vec<u64> {
     let active = |group: &u64| Some(&*surveyed.get(group)?.module.as_ref()?.digest);
     let mut lacking: Vec<u64> = pending.iter().copied().filter(|group| active(group) != Some(digest)).collect();
     lacking.sort_by_key(|group| Reverse(surveyed.get(group).map(|machine| machine.data_bytes)));
-    let mut seen = BTreeSet::new();
-    let is_chosen =
-        |(rank, group): &(usize, u64)| (surveyed.contains_key(group) && seen.insert(active(group))) || *rank < FIRST.0;
-    lacking.into_iter().enumerate().filter(is_chosen).map(|(_, group)| group).take(FIRST.1).collect()
+    let mut seen_modules = BTreeSet::new();
+    let mut chosen = Vec::new();
+    for (rank, group) in lacking.into_iter().enumerate() {
+        let is_first_with_its_module = surveyed.contains_key(&group) && seen_modules.insert(active(&group));
+        if is_first_with_its_module || rank < FIRST_MACHINES_MIN {
+            chosen.push(group);
+        }
+        if chosen.len() == FIRST_MACHINES_MAX {
+            break;
+        }
+    }
+    chosen
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Rollouts: activations and rollbacks for all machines of a prefix. The directory has their records and decides when they stop
-//! or end, and each machine makes its own steps safe to repeat. This crate does the work in between, and keeps no state that a
-//! new leader of the directory would need.
+//! Rollouts: activations and rollbacks for all machines of a prefix. The directory has their records and decides when
+//! they stop or end, and each machine makes its own steps safe to repeat. This crate does the work in between, and
+//! keeps no state that a new leader of the directory would need.
 //!
 //! | file | owns |
 //! |---|---|
@@ -8,7 +8,7 @@
 //! | `batches` | many machines at a time: retries, and the reports of their outcomes |
 //! | `first` | the machines on which a module is tried first |
 //! | `tasks`, `peers` | what a host does for a driver; how a driver asks it |
-//! | `requests`, `shown`, `metrics` | what operators ask for, and what they see |
+//! | `requests`, `reports`, `metrics` | what operators ask for, and what they see |
 //! | `templates` | operators' changes of the templates, whose modules rollouts replace |
 
 #![deny(unsafe_code)]

@@ -1,10 +1,10 @@
-//! Has any host carry out a task of a rollout. Owns how long it is waited for, and which one is asked about a machine.
+//! Sends the tasks of a rollout to hosts: chooses the host for a machine, and limits the wait for its answer.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use telegraft_proto::internal::{
-    HostState as Standing, MachineRecord, RolloutTask, RolloutTaskReply, SurveyedMachine, rollout_task::Task,
+    HostState as HostStatus, MachineRecord, RolloutTask, RolloutTaskReply, SurveyedMachine, rollout_task::Task,
 };
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -20,14 +20,18 @@ const SURVEY_TIME_MAX: Duration = Duration::from_secs(4);
 /// Interval at which a waiting driver looks whether the other host is down.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// Identifies one turn of a rollout. A survey belongs to no rollout, and has the default.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TurnId {
+    /// The rollout's number.
+    pub rollout: u64,
+    pub turn: u64,
+}
+
 impl Worker {
-    /// Has a host carry out a task of the rollout with this number and turn.
-    pub(super) async fn ask(
-        &self,
-        id: NodeId,
-        (number, turn): (u64, u64),
-        task: Task,
-    ) -> Result<RolloutTaskReply, Refusal> {
+    /// Has a host carry out a task of a rollout's turn. Stops waiting when that host is found to be down.
+    pub(super) async fn ask(&self, id: NodeId, turn_id: TurnId, task: Task) -> Result<RolloutTaskReply, Refusal> {
+        let TurnId { rollout: number, turn } = turn_id;
         let host = &self.machines.shared().host;
         let time = if matches!(task, Task::Survey(_)) { SURVEY_TIME_MAX } else { TASK_TIME_MAX };
         // Other tasks may stall a disk themselves, and would do so again with each attempt.
@@ -55,7 +59,7 @@ impl Worker {
     /// The hosts that have joined the cluster.
     pub(super) fn hosts(&self) -> Vec<NodeId> {
         let state = self.machines.shared().host.directory.current();
-        state.present().filter(|host| host.state() != Standing::Invited).map(|host| host.id).collect()
+        state.present().filter(|host| host.state() != HostStatus::Invited).map(|host| host.id).collect()
     }
 
     /// The host to ask about a machine. After failures, its voters take turns: one replica may have halted.
@@ -70,11 +74,13 @@ impl Worker {
 
     /// The machines of a prefix, by group, as their newest replicas are. Lacks those of which no host answers.
     pub(super) async fn survey_all(&self, prefix: &str) -> BTreeMap<u64, SurveyedMachine> {
-        let asked = self.hosts().into_iter().map(|id| self.ask(id, (0, 0), Task::Survey(prefix.to_owned())));
-        let mut all: Vec<_> = join_all(asked).await.into_iter().flatten().flat_map(|reply| reply.machines).collect();
-        all.sort_by_key(|machine| machine.applied_index);
+        let surveys =
+            self.hosts().into_iter().map(|id| self.ask(id, TurnId::default(), Task::Survey(prefix.to_owned())));
+        let mut replicas: Vec<_> =
+            join_all(surveys).await.into_iter().flatten().flat_map(|reply| reply.machines).collect();
+        replicas.sort_by_key(|machine| machine.applied_index);
         let mut newest = BTreeMap::new();
-        newest.extend(all.into_iter().map(|machine| (machine.group, machine)));
+        newest.extend(replicas.into_iter().map(|machine| (machine.group, machine)));
         newest
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use telegraft_directory::{Reached, State};
 use telegraft_ports::Digest;
 use telegraft_proto::{
-    internal::{RolloutRecord, rollout_record::State as Standing},
+    internal::{RolloutRecord, rollout_record::State as RolloutState},
     v1::{Rollout, RolloutOutcome, rollout_outcome::Kind},
 };
 
@@ -62,7 +62,7 @@ pub fn outcomes(state: &State, rollout: &RolloutRecord, is_visible: impl Fn(&str
 
 /// A warning for each rollout that has stopped.
 pub fn warnings(state: &State) -> Vec<String> {
-    let stopped = state.rollouts.values().filter(|rollout| rollout.state() == Standing::Stopped);
+    let stopped = state.rollouts.values().filter(|rollout| rollout.state() == RolloutState::Stopped);
     let warning = |RolloutRecord { number, machines, why, .. }: &RolloutRecord| {
         format!(
             "rollout {number} for {machines} has stopped: {why}. See `telegraft rollout show {number}` and \

@@ -1,5 +1,6 @@
-//! What a host does for the driver of a rollout: it describes its replicas, compiles the module, makes a dry run, or proposes
-//! a machine's step. Owns which failures are a machine's verdict on the module. A driver retries all others.
+//! What a host does for the driver of a rollout: it describes its replicas, compiles the module, makes a dry run, or
+//! proposes a machine's step. Some failures are a machine's verdict on the module, and final. A driver retries all
+//! others.
 
 use std::{
     sync::Arc,
@@ -32,8 +33,8 @@ use tokio::task::spawn_blocking;
 
 /// Time limit of a task, and for a migration. Like a dry run, that may take long on a large machine.
 pub const TASK_TIME_MAX: Duration = Duration::from_secs(3600);
-/// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place among
-/// those that are changed at a time, so this is short.
+/// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place
+/// among those that are changed at a time, so this is short.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 /// Number of a machine's newest history entries that are searched for a refusal.
 const HISTORY_MAX: usize = 16;
@@ -53,30 +54,32 @@ impl Worker {
     /// # Errors
     ///
     /// Returns what has kept this host from it, this time.
-    pub async fn carry_out(&self, asked: RolloutTask) -> Result<RolloutTaskReply, Refusal> {
+    pub async fn carry_out(&self, request: RolloutTask) -> Result<RolloutTaskReply, Refusal> {
         let directory = &self.machines.shared().host.directory;
-        if !directory.until(Instant::now() + CATCH_UP_TIME, |state| state.index >= asked.directory_index).await {
+        if !directory.until(Instant::now() + CATCH_UP_TIME, |state| state.index >= request.directory_index).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the host's copy of the directory is behind"));
         }
         let running = || {
-            let record = directory.current().rollouts.get(&asked.number).filter(|one| one.runs_in(asked.turn)).cloned();
+            let record =
+                directory.current().rollouts.get(&request.number).filter(|one| one.runs_in(request.turn)).cloned();
             record.ok_or_else(|| Refusal::new(Cause::NotChanged, "the rollout no longer runs"))
         };
-        let done = match &asked.task {
+        let outcome = match &request.task {
             Some(Task::Survey(prefix)) => Ok(self.survey(prefix)),
             Some(Task::Compile(_)) => self.compile(&module_of(&*running()?)).await,
             Some(Task::DryRun(group) | Task::Step(group)) => match self.current(*group).await? {
                 None => Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
-                Some(of) if matches!(asked.task, Some(Task::DryRun(_))) => dry_run(&of, &*running()?).await,
-                Some(of) => self.step(&of, &*running()?).await,
+                Some(machine) if matches!(request.task, Some(Task::DryRun(_))) => dry_run(&machine, &*running()?).await,
+                Some(machine) => self.step(&machine, &*running()?).await,
             },
             None => Err(Refusal::bad_call("this version of Telegraft does not know the rollout's task")),
         };
-        match done {
+        // These failures are the machine's verdict on the module. The driver retries all others.
+        match outcome {
             Err(refusal) if matches!(refusal.cause, Cause::Rejected(_) | Cause::BadModule | Cause::TrialNoSpace) => {
                 Ok(refused(refusal.told()))
             }
-            done => done,
+            outcome => outcome,
         }
     }
 
@@ -110,65 +113,72 @@ impl Worker {
         Ok(compiled.map_or_else(|bad| refused(chain(&bad)), |_| RolloutTaskReply::default()))
     }
 
-    /// The machine of a group, when this host has applied all of its entries. `None` while it is still applying one, which may
-    /// be the long migration of an earlier attempt.
+    /// The machine of a group, when this host has applied all of its entries. `None` while it is still applying one,
+    /// which may be the long migration of an earlier attempt.
     async fn current(&self, group: u64) -> Result<Option<Named>, Refusal> {
         let state = self.machines.shared().host.directory.current();
         let moved = || Refusal::new(Cause::NoSuchTarget, "the machine was renamed or dropped");
-        let of = self.machines.named(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
-        if of.group.id != group {
+        let machine = self.machines.named(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
+        if machine.group.id != group {
             return Err(moved());
         }
-        of.check_not_halted()?;
-        match of.until_current(Instant::now() + CATCH_UP_TIME).await {
-            Err(_) if of.group.apply_lag() > 0 => Ok(None),
-            current => current.map(|()| Some(of)),
+        machine.check_not_halted()?;
+        match machine.until_current(Instant::now() + CATCH_UP_TIME).await {
+            Err(_) if machine.group.apply_lag() > 0 => Ok(None),
+            current => current.map(|()| Some(machine)),
         }
     }
 
     /// Proposes a machine's step. The machine decides whether there is anything to do.
-    async fn step(&self, of: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
+    async fn step(&self, machine: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
         let module = module_of(rollout);
-        let timeout = Some(of.host.settings.requests.timeout_max);
+        let timeout = Some(machine.host.settings.requests.timeout_max);
         let step = RolloutStep {
             rollout: rollout.number,
             turn: rollout.turn,
-            origin: of.host.origin_number(of.group.id),
+            origin: machine.host.origin_number(machine.group.id),
             // Read this before anything else that the entry depends on.
-            activated: of.reader.active().map_or(0, |active| active.record.activated_index),
+            activated: machine.reader.active().map_or(0, |active| active.record.activated_index),
             of_all: rollout.back.is_some_and(|back| back.of_all),
         };
         let body = if let Some(back) = rollout.back {
             let back =
-                WayBack { discards: back.discards && rollout.spared.binary_search(&of.group.id).is_err(), ..back };
-            let rollback = rollback(of, &module, back)?;
-            if of.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
-                of.readiness.compile(&of.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
+                WayBack { discards: back.discards && rollout.spared.binary_search(&machine.group.id).is_err(), ..back };
+            let rollback = rollback(machine, &module, back)?;
+            if machine.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
+                machine.readiness.compile(&machine.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
             }
             Body::Rollback(Rollback { step: Some(step), ..rollback })
         } else {
-            // A new machine first gets the module of its template, to which a rollback can return. It may refuse that one.
-            let set_up = of.until_set_up(Instant::now() + CATCH_UP_TIME).await;
+            // A new machine first gets the module of its template, so that a rollback can return to that. If the
+            // machine has refused the template's module, it has none, and takes the rollout's all the same.
+            let set_up = machine.until_set_up(Instant::now() + CATCH_UP_TIME).await;
             set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
-            // A migration may read them.
-            until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
-            match of.readiness.try_reserve_space(&of.reader, (&module.digest, &module.name, module.schema), None).await
+            // A migration may read the settings that the machine inherits from its prefixes.
+            until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
+            match machine
+                .readiness
+                .try_reserve_space(&machine.reader, &module.digest, &module.name, module.schema, None)
+                .await
             {
                 Ok(true) => {}
                 Ok(false) => return Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
                 Err(refusal) => return Ok(refused(refusal.told())),
             }
-            let digest = of.give_module(&self.machines.directory().writes, &module, limits_of(of)?.1, None).await?;
+            let digest = machine
+                .give_module(&self.machines.directory().writes, &module, limits_of(machine)?.limits, None)
+                .await?;
             Body::Activate(Activate {
                 step: Some(step),
                 returns: rollout.returns,
-                ..activation(&of.host, digest, module.reuse, of.host.initial_limits())
+                ..activation(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };
-        let (_, reply) =
-            of.submit(Command { body: Some(body), ..Command::default() }, of.writes.deadline(timeout)).await?;
+        let (_, reply) = machine
+            .submit(Command { body: Some(body), ..Command::default() }, machine.writes.deadline(timeout))
+            .await?;
         let taken = TakenStep::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-        let why = if taken.outcome() == Outcome::Refused { last_refusal(of)? } else { String::new() };
+        let why = if taken.outcome() == Outcome::Refused { last_refusal(machine)? } else { String::new() };
         Ok(RolloutTaskReply { taken: Some(taken), ..refused(why) })
     }
 }
@@ -182,32 +192,32 @@ fn refused(why: String) -> RolloutTaskReply {
 }
 
 /// Why the machine has refused an earlier attempt, whose answer was lost. Empty if its newest entries do not say.
-fn last_refusal(of: &Named) -> Result<String, Refusal> {
-    let newest = read_blocking(|| of.reader.history(HISTORY_MAX))?;
+fn last_refusal(machine: &Named) -> Result<String, Refusal> {
+    let newest = read_blocking(|| machine.reader.history(HISTORY_MAX))?;
     let line = newest.into_iter().find(|line| matches!(&*line.what, "activation-refused" | "rollback-refused"));
     Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
-async fn dry_run(of: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
-    until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
+async fn dry_run(machine: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
+    until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
     let module = module_of(rollout);
     let read = async {
-        let bytes = bytes_of(&of.host, digest_of(&module)?).await?;
-        Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&of.host, bytes, module.reuse) })
+        let bytes = bytes_of(&machine.host, digest_of(&module)?).await?;
+        Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&machine.host, bytes, module.reuse) })
     };
-    let rejection = of.trials.dry_run(read).await?.activation.refused;
+    let rejection = machine.trials.dry_run(read).await?.activation.refused;
     Ok(refused(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
 }
 
 /// The entry that rolls a machine back from a module, if that is to be done.
-fn rollback(of: &Named, from: &ClusterModule, back: WayBack) -> Result<Rollback, Refusal> {
-    let is_active = of.reader.active().is_some_and(|active| active.record.digest.0 == *from.digest);
+fn rollback(machine: &Named, from: &ClusterModule, back: WayBack) -> Result<Rollback, Refusal> {
+    let is_active = machine.reader.active().is_some_and(|active| active.record.digest.0 == *from.digest);
     // Each replica that lacks the state would halt at the entry.
-    if is_active && back.discards && read_blocking(|| of.reader.lacks_kept_state())? {
+    if is_active && back.discards && read_blocking(|| machine.reader.lacks_kept_state())? {
         let message = "the state from before the activation is damaged or lost on the host";
         return Err(Refusal::new(Cause::NotChanged, message));
     }
-    let before = read_blocking(|| of.reader.module_before())?;
+    let before = read_blocking(|| machine.reader.module_before())?;
     Ok(Rollback {
         digest: before.map(|record| Bytes::copy_from_slice(&record.digest.0)).unwrap_or_default(),
         way: if back.discards { Way::KeptState } else { Way::Unspecified }.into(),

@@ -1,4 +1,5 @@
-//! What operators do with templates, which are in the directory. Owns the permissions and the checks of a change.
+//! What operators do with templates, which are in the directory. This file checks the permissions and the values of a
+//! change.
 
 use telegraft_directory::{Permission, REPLICAS_DEFAULT, State};
 use telegraft_machine::Limits;
@@ -22,28 +23,35 @@ use telegraft_server_cluster::{
 const NAME_BYTES_SHOWN_MAX: usize = 64;
 
 /// Creates or changes a template. Its machines take new limits afterwards.
-pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) -> Result<ChangedTemplate, Refusal> {
-    let SetTemplate { machines: pattern, module, reuse, limits, unset_limits, quota, replicas } = asked;
+pub async fn set(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    request: SetTemplate,
+) -> Result<ChangedTemplate, Refusal> {
+    let SetTemplate { machines: pattern, module, reuse, limits, unset_limits, quota, replicas } = request;
     let limits = limits.filter(|limits| *limits != v1::Limits::default());
     let has_others = limits.is_some() || !unset_limits.is_empty() || quota.is_some() || replicas > 0;
     // A request without any part only makes the template exist, so that a rollout can give it a module.
-    let is_for_module = !module.is_empty() || by.who.may(by.host, Permission::Modules, &pattern);
+    let is_for_module = !module.is_empty() || requester.who.may(requester.host, Permission::Modules, &pattern);
     let needed = if is_for_module && !has_others { Permission::Modules } else { Permission::Machines };
-    let prefix = permit_prefix(by, needed, &pattern)?;
-    by.check_templates_level().await?;
+    let prefix = permit_prefix(requester, needed, &pattern)?;
+    requester.check_templates_level().await?;
     let limits = limits.map(|limits| checked(Some(limits))).transpose()?;
     let unset_limits = named_limits(&unset_limits, limits.unwrap_or_default())?;
     let module = match &*module {
         "" => None,
         digest => {
-            by.permit(Permission::Modules, &pattern)?;
-            Some(ClusterModule { reuse, ..cluster::find(machines, machines.compiler(), by, (digest, &pattern)).await? })
+            requester.permit(Permission::Modules, &pattern)?;
+            Some(ClusterModule {
+                reuse,
+                ..cluster::find(machines, machines.compiler(), requester, digest, &pattern).await?
+            })
         }
     };
     let change = ChangeTemplate { machines: pattern.clone(), module, limits, unset_limits, quota, replicas };
-    check_module_size(&*machines.current_directory(by.deadline()).await?, by, &change)?;
-    let (version, _) = by.change_directory(Body::ChangeTemplate(change)).await?;
-    let directory = by.host.directory.current();
+    check_module_size(&*machines.current_directory(requester.deadline()).await?, requester, &change)?;
+    let (version, _) = requester.change_directory(Body::ChangeTemplate(change)).await?;
+    let directory = requester.host.directory.current();
     if directory.index < version {
         let message = "the change is made, but this host has not applied it yet";
         return Err(Refusal::new(Cause::NotCaughtUp, message).in_doubt());
@@ -55,7 +63,8 @@ pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) ->
     })
 }
 
-/// The limits with these names, each as 1. None of them may be `set` too.
+/// Marks the limits with these names as 1, and the others as 0. `None` without names. Refuses an unknown name, and one
+/// that is also `set`.
 fn named_limits(names: &[String], set: internal::Limits) -> Result<Option<internal::Limits>, Refusal> {
     for name in names {
         match set.named().into_iter().find(|(known, _)| known == name) {
@@ -68,13 +77,14 @@ fn named_limits(names: &[String], set: internal::Limits) -> Result<Option<intern
 }
 
 /// Refuses a module or a `module_bytes` with which each new machine would refuse its module.
-fn check_module_size(directory: &State, by: &Requester<'_>, change: &ChangeTemplate) -> Result<(), Refusal> {
-    let asked = change.limits.unwrap_or_default();
+fn check_module_size(directory: &State, requester: &Requester<'_>, change: &ChangeTemplate) -> Result<(), Refusal> {
+    let new_limits = change.limits.unwrap_or_default();
     let pattern = &change.machines;
-    let present = directory.template_module(pattern).filter(|_| asked.module_bytes > 0);
+    // The template's present module is checked only against a new limit.
+    let present = if new_limits.module_bytes > 0 { directory.template_module(pattern) } else { None };
     let Some(module) = change.module.as_ref().or(present) else { return Ok(()) };
-    let (before, _) = directory.template_limits(pattern).unwrap_or_default();
-    let max = Limits::from(&asked).or(Limits::from(&before).or(by.host.initial_limits())).module_bytes;
+    let (old_limits, _) = directory.template_limits(pattern).unwrap_or_default();
+    let max = Limits::from(&new_limits).or(Limits::from(&old_limits).or(requester.host.initial_limits())).module_bytes;
     if module.size <= max {
         return Ok(());
     }
@@ -85,20 +95,23 @@ fn check_module_size(directory: &State, by: &Requester<'_>, change: &ChangeTempl
 }
 
 /// The templates that the caller may inspect, by prefix.
-pub async fn list(machines: &Machines, by: &Requester<'_>) -> Result<Vec<Template>, Refusal> {
-    let directory = machines.current_directory(by.deadline()).await?;
-    let visible = directory.templates.values().filter(|one| by.who.may(by.host, Permission::Inspect, &one.machines));
+pub async fn list(machines: &Machines, requester: &Requester<'_>) -> Result<Vec<Template>, Refusal> {
+    let directory = machines.current_directory(requester.deadline()).await?;
+    let visible = directory
+        .templates
+        .values()
+        .filter(|one| requester.who.may(requester.host, Permission::Inspect, &one.machines));
     Ok(visible.map(|template| shown(&directory, template)).collect())
 }
 
 /// Removes a template. Returns what it was.
-pub async fn remove(machines: &Machines, by: &Requester<'_>, pattern: String) -> Result<Template, Refusal> {
-    permit_prefix(by, Permission::Machines, &pattern)?;
-    by.check_templates_level().await?;
-    let directory = machines.current_directory(by.deadline()).await?;
-    let known = directory.templates.get(&pattern).map(|template| shown(&directory, template));
-    by.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
-    Ok(known.unwrap_or_default())
+pub async fn remove(machines: &Machines, requester: &Requester<'_>, pattern: String) -> Result<Template, Refusal> {
+    permit_prefix(requester, Permission::Machines, &pattern)?;
+    requester.check_templates_level().await?;
+    let directory = machines.current_directory(requester.deadline()).await?;
+    let removed = directory.templates.get(&pattern).map(|template| shown(&directory, template));
+    requester.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
+    Ok(removed.unwrap_or_default())
 }
 
 /// Describes the module of a template for clients.
