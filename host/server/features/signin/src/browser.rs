@@ -1,4 +1,4 @@
-//! What a browser sends and gets. Owns that no other site can use a login's cookie, set one, or have a user sent to itself.
+//! What a browser sends and gets. No other site may use a login's cookie, set one, or have a user redirected to itself.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header, request::Parts, uri::Authority};
@@ -27,7 +27,8 @@ fn domain(head: &Parts) -> &str {
     called(head).split(':').next().unwrap_or_default()
 }
 
-/// The prefix of the cookies' names, and their last attribute. `__Host-` keeps neighboring domains from setting them, and needs TLS.
+/// The prefix of the cookies' names, and their last attribute. `__Host-` keeps neighboring domains from setting them,
+/// and needs TLS.
 fn protection(head: &Parts) -> (&'static str, &'static str) {
     if is_localhost(domain(head)) { ("telegraft-", "") } else { ("__Host-telegraft-", "; Secure") }
 }
@@ -61,7 +62,8 @@ pub fn parameter(head: &Parts, name: &str) -> Option<String> {
     all.filter(|(known, _)| known == name).map(|(_, value)| value.into_owned()).reduce(|_, _| String::new())
 }
 
-/// Whether the project's own page has made a request. A proxy may drop the port from `Host`, so the browser's word comes first.
+/// Whether the project's own page has made a request. A proxy may drop the port from `Host`, so the browser's word
+/// comes first.
 fn is_own(head: &Parts) -> bool {
     match text(head, "sec-fetch-site") {
         Some(site) => site == "same-origin",
@@ -81,22 +83,25 @@ pub fn own_origin(head: &Parts) -> Result<String, Refusal> {
     origin.map(|url| url.origin().ascii_serialization()).ok_or_else(|| Refusal::new(Cause::Denied, rule))
 }
 
-/// The token in the cookie of a request for a route, if it comes from the project's own page and has no other credentials.
+/// The token in the cookie of a request for a route, if it comes from the project's own page and has no other
+/// credentials.
 pub fn login_for_route(head: &Parts) -> Option<&str> {
-    cookie(head, LOGIN).filter(|_| is_own(head) && !head.headers.contains_key(header::AUTHORIZATION))
+    if is_own(head) && !head.headers.contains_key(header::AUTHORIZATION) { cookie(head, LOGIN) } else { None }
 }
 
-/// Keeps caches from giving a response to another user. They do that by themselves only for `Authorization` (RFC 9111, 3.5).
+/// Keeps caches from giving a response to another user. They do that by themselves only for `Authorization` (RFC 9111,
+/// 3.5).
 pub fn private(mut response: Response<Bytes>) -> Response<Bytes> {
     response.headers_mut().append(header::CACHE_CONTROL, HeaderValue::from_static("private"));
     response.headers_mut().append(header::VARY, HeaderValue::from_static("cookie"));
     response
 }
 
-/// The path to which a user returns (RFC 9700, 4.11.1). A long one becomes `/`, so that it keeps nobody from signing in.
-pub fn return_path(asked: &str) -> Result<String, Refusal> {
+/// The path to which a user returns (RFC 9700, 4.11.1). A long one becomes `/`, so that it keeps nobody from signing
+/// in.
+pub fn return_path(requested: &str) -> Result<String, Refusal> {
     // Browsers take a backslash for a slash, and skip tabs and line breaks.
-    let path = asked.replace('\\', "%5C").replace('"', "%22");
+    let path = requested.replace('\\', "%5C").replace('"', "%22");
     if !path.starts_with('/') || path.starts_with("//") || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Refusal::bad_call("`return_to` must be a percent-encoded path of this site, such as /teams?tab=1"));
     }

@@ -1,4 +1,5 @@
-//! A sign-in that has begun. Each has a cookie of its own, named after its `state`, so that tabs do not disturb each other.
+//! A sign-in that has begun. Each has a cookie of its own, named after its `state`, so that tabs do not disturb each
+//! other.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -17,9 +18,11 @@ use crate::browser::{cookie, cookies, parameter, set_cookie};
 const COOKIE: &str = "flow-";
 /// The time that a user has at the provider, in seconds.
 const LIFE_S: u64 = 30 * 60;
-/// Maximum size of the cookies of earlier flows, in bytes. Abandoned ones would pile up until proxies refuse all requests.
+/// Maximum size of the cookies of earlier flows, in bytes. Abandoned ones would pile up until proxies refuse all
+/// requests.
 const EARLIER_BYTES_MAX: usize = 2 << 10;
 
+/// What the callback must know of a sign-in. It travels in an encrypted cookie.
 #[derive(Serialize, Deserialize)]
 pub struct Flow {
     pub provider: String,
@@ -50,7 +53,8 @@ impl Flow {
         }
     }
 
-    /// The flow that a callback belongs to, if this browser has begun it with that provider (RFC 9700, 4.4.2.2 and 4.7.1).
+    /// The flow that a callback belongs to, if this browser has begun it with that provider (RFC 9700, 4.4.2.2 and
+    /// 4.7.1).
     pub fn of(head: &Parts, keys: &Keys, project: &str) -> Option<Self> {
         let state = parameter(head, "state")?;
         let bytes = keys.reveal(&purpose(project, &state), cookie(head, &format!("{COOKIE}{state}"))?)?;

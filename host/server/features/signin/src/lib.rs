@@ -1,6 +1,6 @@
-//! Signs a project's users in (docs/modules/sign-in.md), by the authorization code flow with PKCE (RFC 9700). A flow and a login are
-//! encrypted cookies, so any host can finish what another began, and only signing out writes. A provider's tokens are not kept.
-//! The crate `access` checks logins, and the directory has their endings.
+//! Signs a project's users in (docs/modules/sign-in.md), by the authorization code flow with PKCE (RFC 9700). A flow
+//! and a login are encrypted cookies, so any host can finish what another began, and only signing out writes. A
+//! provider's tokens are not kept. The crate `access` checks logins, and the directory has their endings.
 //!
 //! | file | owns |
 //! |---|---|

@@ -24,8 +24,10 @@ pub struct Endpoints {
     pub(crate) user: Option<Url>,
     /// Whether the client's secret goes into the body, and not into `Authorization`.
     pub(crate) posts_secret: bool,
-    /// The parameter `iss` of its answers, and whether they always have it (RFC 9207).
-    iss: (String, bool),
+    /// The parameter `iss` of its answers (RFC 9207).
+    iss: String,
+    /// Whether it has announced that all its answers have that parameter.
+    always_sends_iss: bool,
 }
 
 /// Whether a provider is known to take the secret in the body, and to let a user choose among accounts.
@@ -42,14 +44,18 @@ impl Endpoints {
             keys: None,
             user: Some(Url::parse(GITHUB_USER)?),
             posts_secret: true,
-            iss: (oauth, false),
+            iss: oauth,
+            always_sends_iss: false,
         })
     }
 
     /// Reads the OpenID configuration of an issuer.
     pub fn of(issuer: &str, configuration: &Value) -> Result<Self> {
-        let named = configuration["issuer"].as_str().unwrap_or_default();
-        ensure!(named == issuer, "its `issuer` is \"{named:.200}\", which must be exactly that of the project's file");
+        let claimed_issuer = configuration["issuer"].as_str().unwrap_or_default();
+        ensure!(
+            claimed_issuer == issuer,
+            "its `issuer` is \"{claimed_issuer:.200}\", which must be exactly that of the project's file"
+        );
         let url = |name: &str| {
             let url = configuration[name].as_str().and_then(|text| Url::parse(text).ok()).filter(|url| {
                 KeysRoute::of(url.as_str())
@@ -58,7 +64,8 @@ impl Endpoints {
             url.with_context(|| format!("its `{name}` must be an https URL without a password"))
         };
         let methods = configuration["token_endpoint_auth_methods_supported"].as_array();
-        let always_names = configuration["authorization_response_iss_parameter_supported"].as_bool().unwrap_or(false);
+        let always_sends_iss =
+            configuration["authorization_response_iss_parameter_supported"].as_bool().unwrap_or(false);
         Ok(Self {
             authorization: url("authorization_endpoint")?,
             token: url("token_endpoint")?,
@@ -66,7 +73,8 @@ impl Endpoints {
             user: url("userinfo_endpoint").ok(),
             posts_secret: is_known(issuer)
                 || methods.is_some_and(|all| !all.contains(&Value::from("client_secret_basic"))),
-            iss: (issuer.to_owned(), always_names),
+            iss: issuer.to_owned(),
+            always_sends_iss,
         })
     }
 
@@ -92,7 +100,10 @@ impl Endpoints {
 
     /// Whether an answer with this parameter `iss` may be the provider's.
     pub(crate) fn may_answer(&self, iss: Option<&str>) -> bool {
-        iss.map_or(!self.iss.1, |iss| iss == self.iss.0)
+        match iss {
+            Some(iss) => iss == self.iss,
+            None => !self.always_sends_iss,
+        }
     }
 }
 

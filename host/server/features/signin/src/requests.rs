@@ -19,7 +19,7 @@ use telegraft_server_outside::{
     client::{Attempt, Url},
     guarded::Allowed,
     keys::KeyFile,
-    sender::{Ended, Sender},
+    sender::{AttemptOutcome, Sender},
 };
 use telegraft_site::sign_in::{GITHUB, allows};
 use tokio::{
@@ -62,7 +62,7 @@ impl Feature for SignIn {
     }
 }
 
-/// What is traded for a user.
+/// What is needed to exchange an authorization code for a user.
 pub(crate) struct Trade<'a> {
     pub provider: &'a SignInProvider,
     pub endpoints: &'a Endpoints,
@@ -102,9 +102,9 @@ impl SignIn {
         if issuer == GITHUB {
             return Endpoints::of_github().map(Arc::new);
         }
-        self.known.lock().retain(|_, (asked, _)| asked.elapsed() < CONFIGURATION_LIFE);
-        let known = self.known.lock().get(issuer).cloned();
-        if let Some((_, endpoints)) = known {
+        self.known.lock().retain(|_, (fetched_at, _)| fetched_at.elapsed() < CONFIGURATION_LIFE);
+        let cached = self.known.lock().get(issuer).cloned();
+        if let Some((_, endpoints)) = cached {
             return Ok(endpoints);
         }
         let url = Url::parse(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
@@ -114,24 +114,26 @@ impl SignIn {
         Ok(endpoints)
     }
 
-    /// Trades a code for its user, with the `wanted` claims if the provider has them.
-    pub(crate) async fn user(&self, trade: Trade<'_>, wanted: &[String]) -> Result<User> {
-        let (basic, form) = trade.request();
-        let Trade { provider, endpoints, flow, .. } = trade;
+    /// Exchanges a code for its user, with the `wanted` claims if the provider has them. The UserInfo endpoint is asked
+    /// only if the ID token lacks one of them, or an allowed address.
+    pub(crate) async fn user(&self, exchange: Trade<'_>, wanted: &[String]) -> Result<User> {
+        let (basic, form) = exchange.request();
+        let Trade { provider, endpoints, flow, .. } = exchange;
         let tokens = self.ask(&endpoints.token, basic.as_deref(), Some(form)).await.context("its token endpoint")?;
         let bearer = tokens["access_token"].as_str().map(|token| format!("Bearer {token}"));
         let Some(keys) = &endpoints.keys else { return self.github_user(endpoints, bearer.as_deref()).await };
         // Only a valid code gets here, so the keys can be fetched each time, and are never outdated.
         let keys = self.ask(keys, None, None).await.context("its keys")?;
-        let own = provider.clone();
-        let claims = spawn_blocking(move || verified(&tokens, &keys, own)).await??;
+        let owned_provider = provider.clone();
+        let claims = spawn_blocking(move || verified(&tokens, &keys, owned_provider)).await??;
         ensure!(claims["nonce"] == flow.nonce, "its ID token belongs to another sign-in (`nonce`)");
         let mut user = User::of(&provider.issuer, &claims)?;
         let is_allowed = allows(provider, user.email());
         let is_complete = is_allowed && wanted.iter().all(|name| user.has(name));
         if !is_complete && let Some(url) = &endpoints.user {
             let (status, more) = self.answer(url, bearer.as_deref(), None).await.context("its UserInfo endpoint")?;
-            // AD FS and Entra refuse their own access token if it is for another resource, so no further claim can be had.
+            // AD FS and Entra refuse their own access token if it is for another resource, so no further claim can be
+            // had.
             if is_allowed && status == 401 {
                 return Ok(user);
             }
@@ -160,20 +162,20 @@ impl SignIn {
         authorization: Option<&str>,
         form: Option<String>,
     ) -> Result<(u32, Result<Value>)> {
-        let is_trade = form.is_some();
+        let is_token_request = form.is_some();
         let attempt = attempt(url, authorization, form)?;
         let server = url.origin().ascii_serialization();
-        let turn = timeout(TIME_MAX, self.http.turn(SENDER.into(), &server, 0)).await;
-        let turn = turn.ok().context("too many requests wait for it")?;
-        let (ended, _memory) = self.http.send(turn, Ok(Allowed::of_operator(attempt))).await;
-        let response = match ended {
-            Ended::Responded(response, _) => response,
-            Ended::Refused(why)
-            | Ended::Postponed(why)
-            | Ended::NotConnected(why)
-            | Ended::Broken(why)
-            | Ended::TimedOut(why)
-            | Ended::TooLarge(why) => {
+        let permit = timeout(TIME_MAX, self.http.turn(SENDER.into(), &server, 0)).await;
+        let permit = permit.ok().context("too many requests wait for it")?;
+        let (outcome, _memory) = self.http.send(permit, Ok(Allowed::of_operator(attempt))).await;
+        let response = match outcome {
+            AttemptOutcome::Responded(response, _) => response,
+            AttemptOutcome::Refused(why)
+            | AttemptOutcome::Postponed(why)
+            | AttemptOutcome::NotConnected(why)
+            | AttemptOutcome::Broken(why)
+            | AttemptOutcome::TimedOut(why)
+            | AttemptOutcome::TooLarge(why) => {
                 self.record(url, Some(why.as_str()));
                 bail!(why)
             }
@@ -181,11 +183,12 @@ impl SignIn {
         let status = response.status;
         let body = response.body;
         let json = spawn_blocking(move || serde_json::from_slice::<Value>(&body).unwrap_or_default()).await?;
-        // RFC 6749, 5.2, and GitHub's name for it. Other refusals may be about a code, which anyone can make up.
+        // The error of RFC 6749, 5.2, and GitHub's name for it. Other refusals are not reported to operators: they may
+        // be about a code, which anyone can make up.
         let refuses_client =
             status == 401 || matches!(json["error"].as_str(), Some("invalid_client" | "incorrect_client_credentials"));
         let failure = match status {
-            _ if is_trade && refuses_client => Some("the server refuses the client's id or secret"),
+            _ if is_token_request && refuses_client => Some("the server refuses the client's id or secret"),
             500.. => Some("the server answers with an error of its own"),
             _ => None,
         };

@@ -1,4 +1,4 @@
-//! What counts of a provider's statements about a user. Owns that the claim `email` is always a verified address. No I/O.
+//! What counts of a provider's statements about a user. The claim `email` is always a verified address. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use telegraft_site::sign_in::{GITHUB, user_id};
 
 use crate::provider::GOOGLE;
 
-/// Maximum size of the chosen claims, in bytes. Browsers drop a cookie above 4 KiB, and nginx refuses more than that in all headers.
+/// Maximum size of the chosen claims, in bytes. Browsers drop a cookie above 4 KiB, and nginx refuses more than that in
+/// all headers.
 const CLAIMS_BYTES_MAX: usize = 1024;
 /// Maximum length of an address, in bytes.
 const EMAIL_BYTES_MAX: usize = 254;
@@ -24,6 +25,7 @@ pub struct User {
 }
 
 impl User {
+    /// A user with the provider's claims, except null ones. The claim `email` is replaced by the `verified` address.
     fn new(id: String, all: &Value, verified: Option<&str>) -> Self {
         let mut claims = all.as_object().cloned().unwrap_or_default();
         claims.retain(|name, value| name != "email" && !value.is_null());
@@ -40,23 +42,28 @@ impl User {
         let subject =
             claims["sub"].as_str().filter(|subject| !subject.is_empty()).context("it names no user (`sub`)")?;
         // Entra has a claim of its own, and some providers write a string.
-        let said = claims.get("email_verified").unwrap_or(&claims["xms_edov"]);
-        let is_verified = said.as_bool().unwrap_or(matches!(said.as_str(), Some("true" | "1")));
+        let verified_claim = claims.get("email_verified").unwrap_or(&claims["xms_edov"]);
+        let is_verified = verified_claim.as_bool().unwrap_or(matches!(verified_claim.as_str(), Some("true" | "1")));
         // A private Google account keeps an address that its owner has lost, such as that of a former employer.
         let is_current = |email: &str| issuer != GOOGLE || claims["hd"].is_string() || email.ends_with("@gmail.com");
         let email = claims["email"].as_str().filter(|email| is_verified && is_current(email));
         Ok(Self::new(user_id(issuer, subject), claims, email))
     }
 
-    /// The user in GitHub's answers for `/user` and `/user/emails`. A login name can pass to somebody else, so the number counts.
+    /// The user in GitHub's answers for `/user` and `/user/emails`. A login name can pass to somebody else, so the
+    /// number counts.
     pub fn of_github(profile: &Value, emails: &Value) -> Result<Self> {
         let number = profile["id"].as_u64().context("it names no user (`id`)")?;
-        let counts = |one: &&Value| ["primary", "verified"].into_iter().all(|flag| one[flag].as_bool() == Some(true));
-        let email = emails.as_array().into_iter().flatten().find(counts).and_then(|one| one["email"].as_str());
+        let is_verified_primary =
+            |one: &&Value| ["primary", "verified"].into_iter().all(|flag| one[flag].as_bool() == Some(true));
+        let email =
+            emails.as_array().into_iter().flatten().find(is_verified_primary).and_then(|one| one["email"].as_str());
         let mut user = Self::new(user_id(GITHUB, &number.to_string()), profile, email);
-        for (usual, own) in [("name", "login"), ("preferred_username", "login"), ("picture", "avatar_url")] {
-            if let Some(value) = user.claims.get(own).cloned() {
-                user.claims.entry(usual).or_insert(value);
+        for (standard_name, github_name) in
+            [("name", "login"), ("preferred_username", "login"), ("picture", "avatar_url")]
+        {
+            if let Some(value) = user.claims.get(github_name).cloned() {
+                user.claims.entry(standard_name).or_insert(value);
             }
         }
         Ok(user)

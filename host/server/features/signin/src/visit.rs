@@ -1,4 +1,5 @@
-//! The endpoints of sign-in, under a project's domain. Only the provider's redirect may come from elsewhere than the project's page.
+//! The endpoints of sign-in, under a project's domain. Only the provider's redirect may come from elsewhere than the
+//! project's page.
 
 use std::sync::Arc;
 
@@ -86,7 +87,8 @@ fn token_expiry_us(login_expires_us: u64, now_us: u64) -> u64 {
 }
 
 impl Visit<'_> {
-    /// Whether the request may lead to one to a provider. Other sites cannot have their visitors' browsers send such a request.
+    /// Whether the request may lead to one to a provider. Other sites cannot have their visitors' browsers send such a
+    /// request.
     pub fn may_ask_provider(&self, endpoint: Endpoint) -> bool {
         match endpoint {
             Endpoint::Begin => browser::own_origin(self.head).is_ok(),
@@ -118,6 +120,8 @@ impl Visit<'_> {
         self.logins.open(browser::cookie(self.head, LOGIN)?).ok().filter(|login| login.project == self.project)
     }
 
+    /// Tells the page who is signed in, with a short-lived token. Without a valid login, the user and the token are
+    /// null.
     async fn session(&self) -> Answer {
         let (rules, _) = self.rules().await?;
         let providers: Vec<&str> = rules.providers.iter().map(|one| one.name.as_str()).collect();
@@ -137,6 +141,7 @@ impl Visit<'_> {
         Ok(browser::json(&body))
     }
 
+    /// Begins a sign-in: returns the provider's URL, and sets the flow's cookie. A test user is signed in at once.
     async fn begin(&self, origin: String) -> Answer {
         let return_to = browser::return_path(parameter(self.head, "return_to").as_deref().unwrap_or("/"))?;
         let (rules, _) = self.rules().await?;
@@ -146,10 +151,11 @@ impl Visit<'_> {
             self.logins.verify(&login).await?;
             return self.with_login(browser::json(&json!({ "url": return_to })), &login);
         }
-        let asked = parameter(self.head, "provider");
-        let is_asked =
-            |one: &&SignInProvider| asked.as_ref().map_or(rules.providers.len() == 1, |name| *name == one.name);
-        let Some(provider) = rules.providers.iter().find(is_asked) else {
+        let requested_name = parameter(self.head, "provider");
+        let is_requested = |one: &&SignInProvider| {
+            requested_name.as_ref().map_or(rules.providers.len() == 1, |name| *name == one.name)
+        };
+        let Some(provider) = rules.providers.iter().find(is_requested) else {
             let names: Vec<&str> = rules.providers.iter().map(|one| one.name.as_str()).collect();
             return Err(Refusal::bad_call(format!("name one of the project's providers: [{}]", names.join(", "))));
         };
@@ -162,6 +168,7 @@ impl Visit<'_> {
         Ok(response)
     }
 
+    /// Answers the provider's redirect. A browser shows the response, so failures are pages.
     async fn callback(&self) -> Response<Bytes> {
         let Some(flow) = Flow::of(self.head, &self.feature.keys.current(), self.project) else {
             // The browser's back button leads here.
@@ -185,6 +192,7 @@ impl Visit<'_> {
         response
     }
 
+    /// Checks the provider's answer, exchanges its code for the user, and sets the login's cookie.
     async fn finish(&self, flow: &Flow) -> Answer {
         // A code works once, so all that needs a majority comes before it is used.
         let id = self.new_id().await?;
@@ -202,11 +210,12 @@ impl Visit<'_> {
             return Err(denied(format!("{name} has refused with {error:.64}. {description:.500}")));
         }
         let code = parameter(self.head, "code").ok_or_else(|| denied(format!("{name} has sent no code")))?;
-        let trade = Trade { provider, endpoints: &endpoints, flow, secret: self.secret(provider, &secrets)?, code };
-        // The code may be used up, and a proxy would take hosts that answer 503 out of service.
+        let exchange = Trade { provider, endpoints: &endpoints, flow, secret: self.secret(provider, &secrets)?, code };
+        // A failure counts as a denial, not as a 503: the code may be used up, so a retry cannot help, and a proxy
+        // would take hosts that answer 503 out of service.
         let user = self
             .feature
-            .user(trade, &rules.claims)
+            .user(exchange, &rules.claims)
             .await
             .map_err(|error| denied(self.failed(provider, &error).message))?;
         if !allows(provider, user.email()) {
@@ -243,7 +252,7 @@ impl Visit<'_> {
         Refusal::new(Cause::IssuerDown, why)
     }
 
-    /// The id of a login that comes after all endings so far.
+    /// The id of a new login. It has the directory's current index, so no earlier sign-out of the user applies to it.
     async fn new_id(&self) -> Result<LoginId, Refusal> {
         let directory = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
         Ok(LoginId { index: directory.index, random: rand::random() })
