@@ -14,8 +14,8 @@ impl ChunkSource for Backups {
 }
 
 /// Tries one backup after another, until no chunk is missing.
-async fn try_backups(all: &Backups, search: &mut ChunkSearch) -> anyhow::Result<()> {
-    let Some(location) = &all.location else { return Ok(()) };
+async fn try_backups(backups: &Backups, search: &mut ChunkSearch) -> anyhow::Result<()> {
+    let Some(location) = &backups.location else { return Ok(()) };
     let machine = search.machine();
     let Some(record) = machine.host.directory.current().machines.get(&machine.group.id).cloned() else { return Ok(()) };
     let place = Place::of(location, &machine.host, &record);

@@ -1,4 +1,5 @@
-//! Notices that the newest backup of an unchanged machine has lost a shared file, or its own content. No next backup would.
+//! Notices that the newest backup of an unchanged machine has lost a shared file, or its own content. A changing
+//! machine needs no such check, because its next backup verifies the files that it shares.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,8 @@ pub struct Idle {
 }
 
 impl Idle {
-    /// Whether a group's newest backup can be read and the files that it needs are listed, now or within `backups.interval`.
+    /// Whether a group's newest backup can be read and the files that it needs are listed, now or within
+    /// `backups.interval`.
     pub async fn is_complete(&self, host: &HostState, group: u64, place: &Place, newest: &str) -> anyhow::Result<bool> {
         let interval = host.settings.backups.interval;
         if self.complete.lock().get(&group).is_some_and(|at| at.elapsed() < interval) {

@@ -1,4 +1,5 @@
-//! Backups and archives of logs that the host writes by itself, or sends to clients. `telegraft-backup` has their locations.
+//! Backups and archives of logs that the host writes by itself, or sends to clients. `telegraft-backup` has their
+//! locations.
 //!
 //! | module | owns |
 //! |---|---|

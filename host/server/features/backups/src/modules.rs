@@ -1,7 +1,8 @@
 //! The cluster's modules in `backups.folder`, which its records, recipes and segments share.
 //!
-//! A host only names a module there while the directory has it. So one that the directory has given up gets no new users, and goes
-//! when two searches, some time apart, find none. That time is for files that were being written, and for running restores.
+//! A host refers to a module's file only while the directory has that module. So a module that has left the directory
+//! gets no new users. It is removed when two searches, some time apart, find no file that needs it. The time between
+//! the searches is for files that were being written, and for running restores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,8 @@ const GRACE: Duration = Duration::from_hours(1);
 /// Number of failed searches in a row that are logged as a warning.
 const FAILURES_MAX: u32 = 2;
 
-/// When this host has last written or compared the file of each module. Locked meanwhile: many machines get a module together.
+/// When this host has last written or verified the file of each module. The lock is held during that, because many
+/// machines get a module together, and one of them should do the work.
 #[derive(Default)]
 pub struct Compared(Mutex<BTreeMap<Digest, Instant>>);
 
@@ -59,27 +61,28 @@ impl<'a> Modules<'a> {
     }
 
     /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
-    pub async fn provide(&self, compared: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
-        let mut compared = compared.0.lock().await;
+    pub async fn provide(&self, verified: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
+        let mut verified = verified.0.lock().await;
         let bytes = module.len() as u64;
-        compared.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
-        if compared.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
+        verified.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
+        if verified.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
             return Ok(());
         }
         let name = module_file(&self.host.cluster_prefix(), &digest.to_string());
-        let found = async { self.place.read(&name).await?.whole(bytes).await }.await;
-        if !found.is_ok_and(|found| found == module) {
+        let stored = async { self.place.read(&name).await?.whole(bytes).await }.await;
+        if !stored.is_ok_and(|stored| stored == module) {
             if self.has(&digest) {
                 tracing::warn!(file = name, "a module in backups.folder cannot be used, and is written again");
             }
             self.place.create().await?;
             put(&self.place, self.host, &name, module).await?;
         }
-        compared.insert(digest, Instant::now());
+        verified.insert(digest, Instant::now());
         Ok(())
     }
 
-    /// Those that get no new users. A new file may come from a host whose directory is ahead.
+    /// The modules that the directory no longer has. Recent files are left out, because they may come from a host whose
+    /// copy of the directory is ahead of this one.
     fn given_up(&self) -> BTreeSet<Digest> {
         let directory = self.host.directory.current();
         let old = self.files.iter().filter(|(_, file)| is_abandoned(file.modified));
@@ -109,29 +112,31 @@ pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
     }
 }
 
-/// Whether this host searches now, because no other has within `backups.interval`. A search may read all recipes.
+/// Returns `true`, and records that in the location, if this host should search now: no other one has searched within
+/// `backups.interval`. Searches are rationed because one may read all recipes.
 async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<bool> {
     let place = records_in(location);
     let cluster = host.cluster_prefix();
-    let own = host.id().to_string();
+    let own_id = host.id().to_string();
     let name = format!("{cluster}.searched");
     let last = place.list_after(&cluster).await?.into_iter().find(|file| file.name == name);
     let is_recent =
         last.is_some_and(|file| file.modified.elapsed().is_ok_and(|age| age < host.settings.backups.interval));
     // The location's clock may be ahead, so that this host's own last search looks recent.
-    if is_recent && place.read(&name).await?.next(own.len() + 1).await? != own {
+    if is_recent && place.read(&name).await?.next(own_id.len() + 1).await? != own_id {
         return Ok(false);
     }
-    put(&place, host, &name, own.into()).await.map(|()| true)
+    put(&place, host, &name, own_id.into()).await.map(|()| true)
 }
 
+/// Removes the modules that have left the directory, if two searches find no file that needs them.
 async fn remove_unused(location: &Location, host: &HostState) -> anyhow::Result<()> {
     let cluster = host.cluster_prefix();
-    let given_up = Modules::list(location, host).await?.given_up();
-    if given_up.is_empty() || !takes_turn(location, host).await? {
+    let candidates = Modules::list(location, host).await?.given_up();
+    if candidates.is_empty() || !takes_turn(location, host).await? {
         return Ok(());
     }
-    let unused = unused_of(given_up, location, &cluster).await?;
+    let unused = unused_of(candidates, location, &cluster).await?;
     if unused.is_empty() {
         return Ok(());
     }

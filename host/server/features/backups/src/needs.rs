@@ -8,7 +8,8 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_raft::Index;
 
-/// How long the log is kept for a client's backup. It asks for it when it has all other machines.
+/// How long the log is kept for a client's backup. The client asks for the log only after it has backed up all other
+/// machines.
 const LENT_TIME_MAX: Duration = Duration::from_hours(6);
 
 /// The archive of a machine's log, as this host knows it.

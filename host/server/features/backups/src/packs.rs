@@ -1,10 +1,11 @@
 //! The packs of one machine in `backups.folder`: which of them a new backup may rely on, and which none needs.
 //!
-//! Hosts take no lock. A writer shows its draft before it relies on a pack, and no pack is removed while another host has a draft.
-//! The draft of a writer that was stalled for minutes may be gone, so a writer also looks for its packs at its end.
+//! Hosts take no lock. A writer shows its draft before it relies on a pack, and no pack is removed while another host
+//! has a draft. The draft of a writer that was stalled for minutes may be gone, so a writer also looks for its packs at
+//! its end.
 //!
-//! Packs are removed before a backup, not after it, and a restore has half of `backups.interval` to finish after its backup was
-//! removed. What failed attempts have uploaded goes at once, so it does not pile up.
+//! Packs are removed before a backup, not after it, and a restore has half of `backups.interval` to finish after its
+//! backup was removed. What failed attempts have uploaded goes at once, so it does not pile up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,14 +23,17 @@ use tokio::task::spawn_blocking;
 
 use crate::place::{Place, REMOVALS_AT_ONCE, UNFINISHED};
 
-/// A backup reads one of `backups.kept` bytes of the packs again, but at least one of so many, and the minimum, in bytes.
+/// Each backup verifies a part of the existing packs by reading them: one in `backups.kept` of their bytes, but at
+/// least one in so many.
 const CHECKED_ONE_IN: u64 = 16;
+/// The minimum that each backup verifies, in bytes.
 const CHECKED_BYTES_MIN: u64 = 8 << 20;
-/// The size as which a smaller pack counts for that.
+/// A smaller pack counts as so many bytes, because each costs a request.
 const REQUEST_BYTES: u64 = 1 << 20;
 
-/// Since when this host has known each pack to be unused that it has left for running restores, by origin and name. So these also
-/// go if backups follow each other without a pause.
+/// The unused packs that this host has not removed yet, for the sake of running restores. Has the time since which each
+/// is known to be unused, by origin and name. Without that, the packs would stay forever if backups followed each other
+/// without a pause.
 #[derive(Default)]
 pub struct Spared(Mutex<BTreeMap<String, BTreeMap<String, Instant>>>);
 
@@ -54,19 +58,21 @@ impl Packs {
         self.files.get(&pack.name()).is_some_and(|file| file.bytes == pack.bytes)
     }
 
-    /// Removes the files that no backup has needed for the time `grace`, unless there is a draft other than `own`.
+    /// Removes the files that no backup has needed for the time `grace`. Does nothing while another host is writing a
+    /// backup, which may rely on any pack: that is, while there is a draft other than `own_draft`.
     pub async fn remove_unused(
         &self,
         place: &Place,
-        own: &str,
-        (spared, grace): (&Spared, Duration),
+        own_draft: &str,
+        spared: &Spared,
+        grace: Duration,
     ) -> anyhow::Result<()> {
         let mut unused: BTreeSet<String> = self.files.keys().cloned().collect();
         unused.retain(|name| name.ends_with(PACK_SUFFIX) || name.starts_with(UNFINISHED));
         if unused.is_empty() {
             return Ok(());
         }
-        let Some(backups) = place.settled(own).await? else { return Ok(()) };
+        let Some(backups) = place.settled(own_draft).await? else { return Ok(()) };
         for name in &backups {
             for pack in Needs::of(place.location.read(name).await?).await?.packs {
                 unused.remove(&pack.name());
@@ -75,40 +81,44 @@ impl Packs {
                 return Ok(());
             }
         }
-        // Backups are removed when a new one is complete.
-        let known = spared.0.lock().remove(&place.origin).unwrap_or_default();
+        // Old backups are removed when a new one is complete, so a restore of one may still run until `grace` after
+        // that. Packs that are newer than the newest backup come from failed attempts, and are not spared.
+        let unused_since = spared.0.lock().remove(&place.origin).unwrap_or_default();
         if let Some(newest) = backups.last()
-            && let Some(written) = place.written_at(newest).await?
-            && written.elapsed().unwrap_or_default() < grace
+            && let Some(written_at) = place.written_at(newest).await?
+            && written_at.elapsed().unwrap_or_default() < grace
         {
-            let since = |name: &String| (name.clone(), known.get(name).copied().unwrap_or_else(Instant::now));
-            let mut left: BTreeMap<String, Instant> = unused.iter().map(since).collect();
-            left.retain(|name, since| self.files[name].modified <= written && since.elapsed() < grace);
-            unused.retain(|name| !left.contains_key(name));
-            spared.0.lock().insert(place.origin.clone(), left);
+            let since = |name: &String| (name.clone(), unused_since.get(name).copied().unwrap_or_else(Instant::now));
+            let mut still_spared: BTreeMap<String, Instant> = unused.iter().map(since).collect();
+            still_spared.retain(|name, since| self.files[name].modified <= written_at && since.elapsed() < grace);
+            unused.retain(|name| !still_spared.contains_key(name));
+            spared.0.lock().insert(place.origin.clone(), still_spared);
         }
         // A listing can miss a draft that gets its name in that moment.
-        if place.settled(own).await? != Some(backups) {
+        if place.settled(own_draft).await? != Some(backups) {
             return Ok(());
         }
         let remove = |name: String| async move { self.location.remove(&name).await };
         futures::stream::iter(unused).map(remove).buffer_unordered(REMOVALS_AT_ONCE).try_collect().await
     }
 
-    /// The positions of the packs of the `last` backup that the next one may rely on. Reads the first ones, which then come last.
-    /// Once one is lost, it reads all. One that cannot be read is an error if this attempt `may_fail`, and otherwise lost.
+    /// The positions of the packs of the `last` backup that the next one may rely on.
+    ///
+    /// Verifies the first packs, and returns those last, so that successive backups verify all packs in turn. Once one
+    /// is lost, it verifies all. One that cannot be read is an error if this attempt `may_fail`, and otherwise counts
+    /// as lost.
     pub async fn usable(&self, last: &Recipe, machine: &str, kept: u64, may_fail: bool) -> anyhow::Result<Vec<usize>> {
         let cost = |pack: &Pack| pack.bytes.max(REQUEST_BYTES);
-        let mut left =
+        let mut budget_bytes =
             last.packs.iter().map(cost).sum::<u64>().div_ceil(kept.clamp(1, CHECKED_ONE_IN)).max(CHECKED_BYTES_MIN);
         let mut is_any_lost = !last.packs.iter().all(|pack| self.has(pack));
         let mut unchecked = Vec::new();
         let mut checked = Vec::new();
-        for (at, pack) in last.packs.iter().enumerate() {
-            if left == 0 && !is_any_lost {
-                unchecked.push(at);
+        for (position, pack) in last.packs.iter().enumerate() {
+            if budget_bytes == 0 && !is_any_lost {
+                unchecked.push(position);
             } else if self.is_sound(pack).await.or_else(|error| if may_fail { Err(error) } else { Ok(false) })? {
-                checked.push(at);
+                checked.push(position);
             } else {
                 is_any_lost = true;
                 tracing::error!(
@@ -117,7 +127,7 @@ impl Packs {
                     "earlier backups need a file that cannot be used. The next one does without it"
                 );
             }
-            left = left.saturating_sub(cost(pack));
+            budget_bytes = budget_bytes.saturating_sub(cost(pack));
         }
         Ok([unchecked, checked].concat())
     }
@@ -153,7 +163,7 @@ mod tests {
             Packs::list(&place)
                 .await
                 .unwrap()
-                .remove_unused(&place, &place.draft(1), (&Spared::default(), Duration::ZERO))
+                .remove_unused(&place, &place.draft(1), &Spared::default(), Duration::ZERO)
                 .await
                 .unwrap();
             packs.each_ref().map(|pack| pack.exists())
@@ -177,7 +187,7 @@ mod tests {
             folder.path().join(name)
         });
         for (grace, left) in [(hour * 12, [true, true, false]), (hour, [false, true, false])] {
-            Packs::list(&place).await.unwrap().remove_unused(&place, "", (&spared, grace)).await.unwrap();
+            Packs::list(&place).await.unwrap().remove_unused(&place, "", &spared, grace).await.unwrap();
             assert_eq!(files.each_ref().map(|file| file.exists()), left);
         }
     }

@@ -51,14 +51,15 @@ impl Place {
         Ok(indexes.clone().min().zip(indexes.max()))
     }
 
-    /// The newest backup, and whether another host is writing one. Removes leftovers, such as the file `own` of this host.
-    pub async fn look(&self, own: &str) -> anyhow::Result<(Option<Kept>, bool)> {
+    /// The newest backup, and whether another host is writing one. Removes abandoned drafts, and this host's
+    /// `own_draft`.
+    pub async fn look(&self, own_draft: &str) -> anyhow::Result<(Option<Kept>, bool)> {
         // The location of all machines must exist: its disk may not be mounted.
         self.location.create().await?;
         let listed = self.location.list().await?;
         let mut is_being_written = false;
         for Listed { name, modified, .. } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
-            let is_leftover = is_abandoned(*modified) || name == own;
+            let is_leftover = is_abandoned(*modified) || name == own_draft;
             // Those of another cluster are no reason to wait.
             is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
             if is_leftover {
@@ -78,11 +79,11 @@ impl Place {
         format!("{}{host}", self.draft_prefix())
     }
 
-    /// The names of the backups, the oldest first; `None` while there is a draft other than `own`.
-    pub async fn settled(&self, own: &str) -> anyhow::Result<Option<Vec<String>>> {
+    /// The names of the backups, the oldest first; `None` while there is a draft other than `own_draft`.
+    pub async fn settled(&self, own_draft: &str) -> anyhow::Result<Option<Vec<String>>> {
         let listed = self.location.list().await?;
         let prefix = self.draft_prefix();
-        let is_settled = listed.iter().all(|file| file.name == own || !file.name.starts_with(&prefix));
+        let is_settled = listed.iter().all(|file| file.name == own_draft || !file.name.starts_with(&prefix));
         Ok(is_settled.then(|| self.kept(listed).iter().map(Kept::name).collect()))
     }
 
@@ -112,7 +113,8 @@ impl Place {
         Ok(())
     }
 
-    /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any files.
+    /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any
+    /// files.
     pub async fn prune_archive(&self) -> anyhow::Result<bool> {
         let archive = &self.archive();
         let beside = self.location.list().await?;
@@ -140,7 +142,8 @@ impl Place {
         Kept { taken, origin: self.origin.clone(), index }.name()
     }
 
-    /// The machine's backups, the oldest first. Those with a time in the future come before all others: a clock was wrong.
+    /// The machine's backups, the oldest first. Those with a time in the future come before all others: a clock was
+    /// wrong.
     fn kept(&self, listed: Vec<Listed>) -> Vec<Kept> {
         let all = listed.into_iter().filter_map(|file| Kept::named(&file.name));
         let mut kept: Vec<Kept> = all.filter(|kept| kept.origin == self.origin).collect();
@@ -150,8 +153,10 @@ impl Place {
     }
 }
 
-/// The backups to remove, of `all` with the oldest first. Those that follow a regular one within `interval` are counted
-/// separately: the archive may ask for many, and they must not shorten the time that can be restored.
+/// The backups to remove, of `all` with the oldest first. The newest `kept` regular ones stay. *Early* ones, which
+/// follow a regular one within `interval`, are counted separately: the archive may ask for many, and they must not
+/// shorten the time that can be restored. The newest `kept` of those stay too, unless they are older than all regular
+/// ones that stay.
 fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item = &Kept> {
     let mut regular = Vec::<usize>::new();
     let mut early = Vec::new();
@@ -167,7 +172,7 @@ fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item 
 /// Writes a file that others need not wait for.
 pub(super) async fn put(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
     let draft = format!("{UNFINISHED}{:016x}", rand::random::<u64>());
-    let draft = Arc::new(place.begin_unseen(&draft, (&host.settings.data_dir, host.left_by_copies())).await?);
+    let draft = Arc::new(place.begin_unseen(&draft, &host.settings.data_dir, host.left_by_copies()).await?);
     let to = draft.clone();
     let write = async {
         spawn_blocking(move || (&*to).write_all(&content)).await??;

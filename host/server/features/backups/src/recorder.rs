@@ -1,6 +1,6 @@
-//! Writes the cluster's records to `backups.folder` soon after each change, and removes the files that no restore needs. Hosts
-//! that share the location need no agreement: each writes what it has and does not find there, and the file with the highest
-//! index of the directory is the newest.
+//! Writes the cluster's records to `backups.folder` soon after each change, and removes the files that no restore
+//! needs. Hosts that share the location need no agreement: each writes what it has and does not find there, and the
+//! file with the highest index of the directory is the newest.
 
 use std::{
     sync::Arc,
@@ -33,44 +33,61 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its reading.
+/// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its
+/// reading.
 const FAILURES_MAX: u32 = 2;
 /// Maximum number of versions of the [dated](records::dated) records that are kept.
 const VERSIONS_MAX: usize = 1_000;
 
+/// What this host has found in the location, or written there, at its last look.
+struct LastCheck {
+    /// The [`gist`] of those records.
+    essentials: ClusterRecords,
+    checked_at: Instant,
+    /// The directory's index at that time.
+    index: u64,
+}
+
 /// Writes the records whenever they have changed, as long as the host runs.
-pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
-    let backups = &host.settings.backups;
-    let slowly = if backups.archives() { backups.log_interval.min(backups.interval) } else { backups.interval };
-    // The directory's index and the key at the last comparison; the gist that the location has, with when and at which index.
-    let mut compared = None;
-    let mut found = None::<(ClusterRecords, Instant, u64)>;
+    let settings = &host.settings.backups;
+    // The interval at which changes of only the webhooks' positions are written. Those change all the time.
+    let positions_interval =
+        if settings.archives() { settings.log_interval.min(settings.interval) } else { settings.interval };
+    // The directory's index and the id of the key at the last comparison.
+    let mut compared_version = None;
+    let mut last_check = None::<LastCheck>;
     let mut failures = 0;
     loop {
         // Hosts should not write the same records at the same moment.
         tokio::time::sleep(rand::random_range(INTERVAL / 2..INTERVAL)).await;
         let state = host.directory.current();
-        let seen = Some((state.index, all.keys.current().first_id().map(str::to_owned)));
-        // The positions of webhooks change all the time, and the files may have been removed.
-        let is_due = found
-            .as_ref()
-            .is_none_or(|(_, at, index)| at.elapsed() >= if *index == state.index { backups.interval } else { slowly });
-        if !is_due && seen == compared {
+        let version = Some((state.index, backups.keys.current().first_id().map(str::to_owned)));
+        // The location is looked at now and then even if nothing has changed, because the files may have been removed.
+        let is_check_due = last_check.as_ref().is_none_or(|check| {
+            let interval = if check.index == state.index { settings.interval } else { positions_interval };
+            check.checked_at.elapsed() >= interval
+        });
+        if !is_check_due && version == compared_version {
             continue;
         }
-        let known = found.as_ref().filter(|_| !is_due).map(|(gist, ..)| gist);
-        match write(&all.keys, location, machines, state.clone(), known).await {
-            Ok(gist) => {
-                found = gist.map(|gist| (gist, Instant::now(), state.index)).or(found);
-                (compared, failures) = (seen, 0);
-                all.status.set_records_failure(None);
+        let known = if is_check_due { None } else { last_check.as_ref().map(|check| &check.essentials) };
+        match write(&backups.keys, location, machines, state.clone(), known).await {
+            Ok(essentials) => {
+                if let Some(essentials) = essentials {
+                    last_check = Some(LastCheck { essentials, checked_at: Instant::now(), index: state.index });
+                }
+                compared_version = version;
+                failures = 0;
+                backups.status.set_records_failure(None);
             }
             Err(error) => {
-                (found, failures) = (None, failures + 1);
+                last_check = None;
+                failures += 1;
                 if failures >= FAILURES_MAX {
-                    all.status.set_records_failure(Some(chain(&*error)));
-                    tokio::time::sleep(slowly.min(RETRY_PAUSE_MAX)).await;
+                    backups.status.set_records_failure(Some(chain(&*error)));
+                    tokio::time::sleep(positions_interval.min(RETRY_PAUSE_MAX)).await;
                 }
             }
         }
@@ -78,11 +95,11 @@ pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Mach
 }
 
 /// Writes the records if the location lacks them, before the host stops.
-pub(super) async fn write_rest(all: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
-    write(&all.keys, location, machines, machines.shared().host.directory.current(), None).await.map(drop)
+pub(super) async fn write_rest(backups: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
+    write(&backups.keys, location, machines, machines.shared().host.directory.current(), None).await.map(drop)
 }
 
-/// What must be written at once when it changes: all but the positions of webhooks.
+/// The part of the records that must be written at once when it changes: everything but the positions of webhooks.
 fn gist(records: &ClusterRecords) -> ClusterRecords {
     let mut gist = records::dated(records);
     gist.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
@@ -97,8 +114,8 @@ fn gist(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
-/// Writes the records of a state, unless their gist is the `known` one, or the location has them. Returns their gist if it has
-/// looked there.
+/// Writes the records of a state, unless their [`gist`] is the `known` one, or the location has them or newer ones.
+/// Returns that part of them if it has looked at the location, and otherwise `None`.
 async fn write(
     keys: &KeyFile,
     location: &Location,
@@ -111,48 +128,51 @@ async fn write(
     }
     let host = machines.shared().host.clone();
     let place = records_in(location);
-    let own = host.clone();
-    let of = state.clone();
+    let owned_host = host.clone();
+    let owned_state = state.clone();
     let keys = keys.current();
-    let mut now = spawn_blocking(move || {
-        saved(&own, &keys, &of).map(|saved| ClusterRecords { tenures: tenures::continued(None, &of, 0).0, ..saved })
+    let mut current = spawn_blocking(move || {
+        saved(&owned_host, &keys, &owned_state)
+            .map(|saved| ClusterRecords { tenures: tenures::continued(None, &owned_state, 0).0, ..saved })
     })
     .await??;
-    let present = gist(&now);
-    if known == Some(&present) {
+    let essentials = gist(&current);
+    if known == Some(&essentials) {
         return Ok(None);
     }
     place.create().await?;
     let listed = place.list().await?;
     let cluster = host.cluster_prefix();
     let mut files = Recorded::all_of(&listed, &cluster);
-    let before = newest(&place, &files).await?;
-    let is_there = |found: &ClusterRecords| {
-        gist(found) == present
-            && found.webhooks.iter().zip(&now.webhooks).all(|(one, other)| one.positions == other.positions)
+    let previous = newest(&place, &files).await?;
+    let is_stored = |stored: &ClusterRecords| {
+        gist(stored) == essentials
+            && stored.webhooks.iter().zip(&current.webhooks).all(|(one, other)| one.positions == other.positions)
     };
-    if before.as_ref().is_some_and(|(_, found)| found.index > now.index) {
-        return Ok(Some(present));
+    if previous.as_ref().is_some_and(|(_, stored)| stored.index > current.index) {
+        return Ok(Some(essentials));
     }
     // Also if the records are there, because a module may have been lost since they were written.
-    write_missing_modules(&place, machines, &listed, &now).await?;
-    if before.as_ref().is_some_and(|(_, found)| is_there(found)) {
-        return Ok(Some(present));
+    write_missing_modules(&place, machines, &listed, &current).await?;
+    if previous.as_ref().is_some_and(|(_, stored)| is_stored(stored)) {
+        return Ok(Some(essentials));
     }
     let time_us = host.clock.now_us();
-    (now.tenures, now.known_since_us) = tenures::continued(before.as_ref().map(|(_, found)| found), &state, time_us);
-    let since_us = match &before {
+    (current.tenures, current.known_since_us) =
+        tenures::continued(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
+    // Since when this version of the dated records holds: a restore to a point in time chooses its file by that.
+    let since_us = match &previous {
         None => 0,
-        Some((file, found)) if records::dated(found) == records::dated(&now) => file.since_us,
-        Some((file, found)) => {
-            let changed_us = state.audit.after(found.last_audit).last().map_or(time_us, |record| record.time_us);
+        Some((file, stored)) if records::dated(stored) == records::dated(&current) => file.since_us,
+        Some((file, stored)) => {
+            let changed_us = state.audit.after(stored.last_audit).last().map_or(time_us, |record| record.time_us);
             changed_us.max(file.since_us.saturating_add(1))
         }
     };
-    let file = Recorded { cluster, index: now.index, time_us, since_us };
-    put(&place, &host, &file.name(), spawn_blocking(move || records::encode(&now)).await?).await?;
+    let file = Recorded { cluster, index: current.index, time_us, since_us };
+    put(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
     files.push(file);
-    prune(&place, &host, &listed, &files).await.map(|()| Some(present))
+    prune(&place, &host, &listed, &files).await.map(|()| Some(essentials))
 }
 
 /// Writes the modules that the `saved` records name, unless they are `listed` in the place.
@@ -201,8 +221,8 @@ async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[R
     Ok(())
 }
 
-/// The files to keep, of `files` with the oldest first: the newest of each version that has held since `oldest_us`, and the
-/// second newest of all, in case the newest gets damaged.
+/// The files to keep, of `files` with the oldest first: the newest of each version that has held since `oldest_us`, and
+/// the second newest of all, in case the newest gets damaged.
 fn needed(files: &[Recorded], oldest_us: u64) -> Vec<&Recorded> {
     let mut kept: Vec<&Recorded> = Vec::new();
     for file in files.iter().rev() {

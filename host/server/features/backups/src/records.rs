@@ -1,4 +1,4 @@
-//! Saves the cluster's records, and restores them. Owns that the URLs and secrets of webhooks are encrypted on their way out, if
+//! Saves the cluster's records, and restores them. The URLs and secrets of webhooks are encrypted on their way out, if
 //! this host has a key.
 
 use std::collections::BTreeSet;
@@ -13,11 +13,11 @@ use telegraft_proto::{
         AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook, SetHold,
         WebhookProgress, WebhookRecord, directory_command::Body,
     },
-    v1::{Deployment, RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as Became},
+    v1::{Deployment, RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as RestoreOutcome},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
-    activations::changes::store_in_directory, levels::check_level, machines::Machines, requester::Requester,
+    activations::changes::store_in_directory, levels::check_feature, machines::Machines, requester::Requester,
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::{KeyFile, Keys};
@@ -39,8 +39,10 @@ pub fn saved(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterReco
     let mut saved = records::of_state(state, |group| host.origin(group));
     // The origins of the machines come from this one.
     saved.cluster_id = host.member.cluster_id.to_string();
-    for webhook in saved.webhooks.iter_mut().filter(|_| keys.first_id().is_some()) {
-        encrypt(keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
+    if keys.first_id().is_some() {
+        for webhook in &mut saved.webhooks {
+            encrypt(keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
+        }
     }
     Ok(saved)
 }
@@ -58,7 +60,8 @@ fn encrypt(keys: &Keys, saved: &mut SavedWebhook) -> Option<()> {
         ..WebhookRecord::default()
     };
     let Rule { key_id, encrypted, .. } = keys.encrypt(binding(record), &STANDARD.encode(hidden.encode_to_vec()))?;
-    (saved.key_id, saved.encrypted) = (key_id, encrypted);
+    saved.key_id = key_id;
+    saved.encrypted = encrypted;
     Some(())
 }
 
@@ -76,12 +79,16 @@ fn decrypted(keys: &Keys, saved: &SavedWebhook) -> Option<WebhookRecord> {
 pub async fn file(
     machines: &Machines,
     keys: &KeyFile,
-    by: &Requester<'_>,
-    asked: SaveRecords,
+    requester: &Requester<'_>,
+    request: SaveRecords,
 ) -> Result<Bytes, Refusal> {
-    let SaveRecords { survivor, with_revisions } = asked;
-    let state = if survivor { by.host.directory.current() } else { machines.current_directory(by.deadline()).await? };
-    check_level(state.level, "a backup of the cluster's records")?;
+    let SaveRecords { survivor, with_revisions } = request;
+    let state = if survivor {
+        requester.host.directory.current()
+    } else {
+        machines.current_directory(requester.deadline()).await?
+    };
+    check_feature(ClusterFeature::RecordBackups, state.level, "a backup of the cluster's records")?;
     let host = machines.shared().host.clone();
     let files = machines.module_files().clone();
     let keys = keys.current();
@@ -100,7 +107,8 @@ pub async fn file(
     spawn_blocking(write).await.map_err(|e| Refusal::defect("saving the records panicked").caused_by(e))?
 }
 
-/// A command line that does not ask for revisions refuses a file with any field that is as new as they are.
+/// Removes the fields that came with revisions or later. A command line that does not ask for revisions is of an
+/// earlier release, and refuses a file with any of them.
 fn fit_older_command_line(saved: &mut ClusterRecords) {
     saved.revisions.clear();
     drop_former_values(&mut saved.rules);
@@ -108,7 +116,8 @@ fn fit_older_command_line(saved: &mut ClusterRecords) {
 
 fn drop_former_values(rules: &mut [Rule]) {
     for rule in rules {
-        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
+        rule.old_encrypted = Bytes::new();
+        rule.old_expires_us = 0;
     }
 }
 
@@ -116,12 +125,12 @@ fn drop_former_values(rules: &mut [Rule]) {
 pub async fn restore(
     machines: &Machines,
     keys: &KeyFile,
-    by: &Requester<'_>,
+    requester: &Requester<'_>,
     file: Bytes,
     replace: bool,
 ) -> Result<RestoredRecords, Refusal> {
-    let state = machines.current_directory(by.deadline()).await?;
-    check_level(state.level, "restoring the cluster's records")?;
+    let state = machines.current_directory(requester.deadline()).await?;
+    check_feature(ClusterFeature::RecordBackups, state.level, "restoring the cluster's records")?;
     let read = move || {
         let saved = records::decode(&file).map_err(|bad| Refusal::bad_call(bad.to_string()))?;
         let digests: Vec<Digest> = saved.modules.iter().map(|module| Digest::of(module)).collect();
@@ -130,50 +139,53 @@ pub async fn restore(
     let read = spawn_blocking(read).await.map_err(|e| Refusal::defect("reading the records panicked").caused_by(e));
     let (mut saved, digests) = read??;
     for (digest, bytes) in digests.iter().zip(&saved.modules) {
-        store_in_directory(by.host, by.directory, digest, bytes.clone(), by.timeout).await?;
+        store_in_directory(requester.host, requester.directory, digest, bytes.clone(), requester.timeout).await?;
     }
     let keys = keys.current();
     let mut restored = RestoredRecords::default();
-    let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
-    let knows_endings = state.supports(ClusterFeature::Tombstones);
-    if !knows_endings {
-        restored.records = leave_out_revoked(&mut saved, &state, is_own);
+    let is_own_cluster = saved.cluster_id == requester.host.member.cluster_id.to_string();
+    let has_tombstones = state.supports(ClusterFeature::Tombstones);
+    if !has_tombstones {
+        restored.records = leave_out_revoked(&mut saved, &state, is_own_cluster);
     }
     restored.records.extend(leave_out_newer(&mut saved.rules, state.level));
     // A role must exist before it is granted.
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
-    let is_foreign = knows_endings && !is_own;
+    let is_foreign = has_tombstones && !is_own_cluster;
     let blank = || RestoreRecords { source: saved.name.clone(), replace, is_foreign, ..RestoreRecords::default() };
     let mut commands: Vec<_> =
-        saved.access.chunks(BATCH).map(|some| RestoreRecords { access: some.to_vec(), ..blank() }).collect();
+        saved.access.chunks(BATCH).map(|batch| RestoreRecords { access: batch.to_vec(), ..blank() }).collect();
     let projects: Vec<Rule> = saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect();
-    commands.extend(saved.rules.chunks(BATCH).map(|some| RestoreRecords { rules: some.to_vec(), ..blank() }));
+    commands.extend(saved.rules.chunks(BATCH).map(|batch| RestoreRecords { rules: batch.to_vec(), ..blank() }));
     for project in projects {
-        let own = saved
-            .revisions
-            .iter()
-            .filter(|one| one.project == project.name && state.supports(ClusterFeature::Revisions));
-        let revisions = own.cloned().collect();
+        let revisions = if state.supports(ClusterFeature::Revisions) {
+            saved.revisions.iter().filter(|revision| revision.project == project.name).cloned().collect()
+        } else {
+            Vec::new()
+        };
         commands.push(RestoreRecords { rules: vec![project], revisions, ..blank() });
     }
     commands.extend(saved.default_limits.map(|limits| RestoreRecords { default_limits: Some(limits), ..blank() }));
     for webhook in &saved.webhooks {
-        match attached(by.host, &keys, &state, is_own, webhook) {
+        match attached(requester.host, &keys, &state, is_own_cluster, webhook) {
             Ok((record, positions)) => commands.push(RestoreRecords { webhook: Some(record), positions, ..blank() }),
             Err(reason) => restored.records.push(RestoredRecord {
                 kind: records::WEBHOOK.to_owned(),
                 name: webhook.record.as_ref().map(|record| record.name.clone()).unwrap_or_default(),
-                result: Became::Refused.into(),
+                result: RestoreOutcome::Refused.into(),
                 reason,
             }),
         }
     }
     commands.extend(saved.templates.iter().map(|one| RestoreRecords { template: Some(one.clone()), ..blank() }));
-    // Last, because the backup may have a later version of what has ended.
-    let endings = saved.endings.chunks(ENDINGS_BATCH).filter(|_| is_foreign);
-    commands.extend(endings.map(|some| RestoreRecords { endings: some.to_vec(), ..blank() }));
+    // The tombstones come last, because the backup may have a later version of a record that was once removed. The
+    // cluster that made the backup has them already.
+    if is_foreign {
+        let batches = saved.endings.chunks(ENDINGS_BATCH);
+        commands.extend(batches.map(|batch| RestoreRecords { endings: batch.to_vec(), ..blank() }));
+    }
     for command in commands {
-        let (_, reply) = by.change_directory(Body::RestoreRecords(command)).await?;
+        let (_, reply) = requester.change_directory(Body::RestoreRecords(command)).await?;
         restored.merge(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
     }
     let secrets = saved.rules.iter().filter(|rule| rule.kind() == RuleKind::Secret && !keys.has(&rule.key_id));
@@ -182,13 +194,13 @@ pub async fn restore(
 }
 
 /// Has the cluster hold each machine that is created from now on.
-pub async fn hold_new_machines(by: &Requester<'_>) -> Result<(), Refusal> {
-    by.require_feature(ClusterFeature::Holds, "copies that hold their new machines").await?;
-    by.change_directory(Body::SetHold(SetHold { holds_new_machines: true, holds_all: false })).await.map(drop)
+pub async fn hold_new_machines(requester: &Requester<'_>) -> Result<(), Refusal> {
+    requester.require_feature(ClusterFeature::Holds, "copies that hold their new machines").await?;
+    requester.change_directory(Body::SetHold(SetHold { holds_new_machines: true, holds_all: false })).await.map(drop)
 }
 
-/// Takes the tokens out of records that this cluster has revoked or rotated since, while its directory does not see to that itself.
-/// Returns their results.
+/// Takes out of the records the tokens that this cluster has revoked or rotated since the backup, according to its
+/// audit log. Returns their results. This is needed only while the directory has no tombstones.
 fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) -> Vec<RestoredRecord> {
     let since = state.audit.after(if is_own { saved.last_audit } else { 0 });
     let ended = since.filter(|record| matches!(&*record.action, "token.revoke" | "token.rotate"));
@@ -198,7 +210,7 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
     let kept = |token: AccessRecord| RestoredRecord {
         kind: kind_name(token.kind()).to_owned(),
         name: token.name,
-        result: Became::Kept.into(),
+        result: RestoreOutcome::Kept.into(),
         reason: "it was revoked or rotated after the backup".to_owned(),
     };
     left_out.map(kept).collect()
@@ -207,6 +219,7 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
 /// Takes out of rules what some hosts of a cluster at this feature level may not know. Returns the refused projects.
 fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
     let mut refused = Vec::new();
+    // `PageHeaders`, `Logins` and `Files` have the same level, so this one check and its message cover them too.
     if !ClusterFeature::WebhookSenders.is_enabled_at(level) {
         // Older hosts would drop a secret's former value, and so have another directory.
         drop_former_values(rules);
@@ -219,15 +232,11 @@ fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
                 || schemes.any(|scheme| !scheme.is_of_level_11())
         };
         let features = "sign-in, files, a page's headers and the schemes svix, slack and twilio";
-        refused.extend(leave_out_projects(rules, is_newer, features, ClusterFeature::WebhookSenders.level()));
+        refused.extend(leave_out_projects(rules, is_newer, features, ClusterFeature::WebhookSenders));
     }
     if !ClusterFeature::RetryMatch.is_enabled_at(level) {
-        refused.extend(leave_out_projects(
-            rules,
-            sets_retry_match,
-            "routes with `retry_match`",
-            ClusterFeature::RetryMatch.level(),
-        ));
+        let features = "routes with `retry_match`";
+        refused.extend(leave_out_projects(rules, sets_retry_match, features, ClusterFeature::RetryMatch));
     }
     refused
 }
@@ -237,7 +246,7 @@ fn leave_out_projects(
     rules: &mut Vec<Rule>,
     uses_features: impl Fn(&Deployment) -> bool,
     features: &str,
-    needed_level: u32,
+    needed: ClusterFeature,
 ) -> Vec<RestoredRecord> {
     let left_out = rules.extract_if(.., |rule| {
         project_of(rule).is_some_and(|project| project.current.iter().chain(&project.previous).any(&uses_features))
@@ -245,14 +254,14 @@ fn leave_out_projects(
     let refused = |rule: Rule| RestoredRecord {
         kind: "project".to_owned(),
         name: format!("{} of {}", rule.name, rule.machines),
-        result: Became::Refused.into(),
-        reason: format!("{features} need feature level {needed_level}: upgrade all hosts first"),
+        result: RestoreOutcome::Refused.into(),
+        reason: format!("{features} need feature level {}: upgrade all hosts first", needed.level()),
     };
     left_out.map(refused).collect()
 }
 
-/// The record and the positions of a webhook for the machines that have its machines' names here, or why there are none.
-/// `is_own` if it comes from this cluster.
+/// The record and the positions of a webhook for the machines that have its machines' names here, or why there are
+/// none. `is_own` if it comes from this cluster.
 fn attached(
     host: &HostState,
     keys: &Keys,
@@ -267,7 +276,7 @@ fn attached(
             saved.key_id
         )
     })?;
-    let here = |SavedPosition { machine: name, group, index, number }: &SavedPosition| {
+    let local_position = |SavedPosition { machine: name, group, index, number }: &SavedPosition| {
         let machine = state.machine(name).ok_or_else(|| format!("there is no machine {name}: restore that first"))?;
         if machine.restored.is_empty() && !(is_own && machine.group == *group) {
             return Err(format!("it belongs to another machine than the present {name}, which comes from no backup"));
@@ -275,11 +284,11 @@ fn attached(
         Ok(WebhookProgress { group: machine.group, index: *index, number: *number, ..WebhookProgress::default() })
     };
     let positions = if record.machines.is_empty() {
-        let position = here(saved.positions.first().ok_or("its machine was not restored")?)?;
+        let position = local_position(saved.positions.first().ok_or("its machine was not restored")?)?;
         record.group = position.group;
         vec![WebhookProgress { group: 0, ..position }]
     } else {
-        saved.positions.iter().filter_map(|position| here(position).ok()).collect()
+        saved.positions.iter().filter_map(|position| local_position(position).ok()).collect()
     };
     if record.origin.is_empty() {
         record.origin = host.origin(record.group);
@@ -314,7 +323,10 @@ mod tests {
         let current = Some(Deployment { routes, ..Deployment::default() });
         let mut rules = vec![rule_of(&Project { name: "desk".to_owned(), current, ..Project::default() })];
         assert!(leave_out_newer(&mut rules, ClusterFeature::RetryMatch.level()).is_empty());
-        assert_eq!(leave_out_newer(&mut rules, ClusterFeature::WebhookSenders.level())[0].result(), Became::Refused);
+        assert_eq!(
+            leave_out_newer(&mut rules, ClusterFeature::WebhookSenders.level())[0].result(),
+            RestoreOutcome::Refused
+        );
         assert!(rules.is_empty());
     }
 
@@ -334,7 +346,7 @@ mod tests {
 
             let refused = leave_out_newer(&mut rules, ClusterFeature::Projects.level());
             let results: Vec<_> = refused.iter().map(|one| (&*one.name, one.result())).collect();
-            assert_eq!(results, [("desk of *", Became::Refused); 2]);
+            assert_eq!(results, [("desk of *", RestoreOutcome::Refused); 2]);
             assert_eq!(rules, [known.clone(), secret.clone()]);
         }
     }

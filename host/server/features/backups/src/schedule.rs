@@ -1,5 +1,6 @@
-//! Writes backups at intervals: of all machines of the cluster, also of those that have no replica on this host. A host does
-//! so if its setting `backups.folder` names a folder or a bucket. Hosts that share it find each other's backups there.
+//! Writes backups at intervals: of all machines of the cluster, also of those that have no replica on this host. A host
+//! does so if its setting `backups.folder` names a folder or a bucket. Hosts that share it find each other's backups
+//! there.
 
 use std::{
     collections::BTreeMap,
@@ -23,19 +24,19 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum interval at which to look whether the archive of a log asks for a backup.
 const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two looks for the backups of a machine in a bucket, unless `backups.interval` is shorter: each is a
-/// request that has to be paid for.
+/// Minimum time between two looks for the backups of a machine in a bucket, unless `backups.interval` is shorter: each
+/// is a request that has to be paid for.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
 /// Number of failures in a row after which a backup does without the files that it cannot read.
 const FAILURES_MAX: u32 = 3;
 
 /// Writes the backups that are due and the records, and archives the logs, as long as the host runs.
-pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
-    if let Some(location) = &all.location {
-        let archives = archive::write_to(&all, location, &machines);
-        let records = recorder::write_to(&all, location, &machines);
+pub async fn write_at_intervals(backups: Arc<Backups>, machines: Arc<Machines>) {
+    if let Some(location) = &backups.location {
+        let archives = archive::write_to(&backups, location, &machines);
+        let records = recorder::write_to(&backups, location, &machines);
         tokio::join!(
-            write_to(&all, location, &machines),
+            write_to(&backups, location, &machines),
             archives,
             records,
             modules::remove_at_intervals(location, &machines)
@@ -43,87 +44,95 @@ pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
     }
 }
 
-async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+/// Checks all machines at intervals, and at once those whose archives ask for a backup.
+async fn write_to(backups: &Backups, location: &Location, machines: &Machines) {
     let host = machines.shared().host.clone();
     let interval = host.settings.backups.interval;
     let pause = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL.min(interval) } else { Duration::ZERO };
-    let mut looked = BTreeMap::new();
-    let mut ended = Instant::now();
+    let mut checked_at = BTreeMap::new();
+    let mut last_scan_ended_at = Instant::now();
     loop {
         // Hosts that were started together would write the same backup, and each copy takes the place of an older one.
         tokio::time::sleep(rand::random_range(REQUESTS_INTERVAL / 2..REQUESTS_INTERVAL)).await;
-        let asking = all.archives.all().into_iter().filter(|(_, archive)| archive.takes_request());
-        let mut groups: Vec<u64> = asking.map(|(machine, _)| machine.group.id).collect();
-        looked.retain(|group, _| !groups.contains(group));
-        let looks_at_all = ended.elapsed() >= INTERVAL.min(interval);
-        if looks_at_all {
+        let requesting = backups.archives.all().into_iter().filter(|(_, archive)| archive.takes_request());
+        let mut groups: Vec<u64> = requesting.map(|(machine, _)| machine.group.id).collect();
+        checked_at.retain(|group, _| !groups.contains(group));
+        let is_full_scan = last_scan_ended_at.elapsed() >= INTERVAL.min(interval);
+        if is_full_scan {
             groups = host.directory.current().machines.keys().copied().collect();
         }
         for group in groups.into_iter().filter(|group| *group != DIRECTORY_GROUP) {
             let Some(record) = host.directory.current().machines.get(&group).cloned() else { continue };
-            if looked.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
+            if checked_at.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
                 continue;
             }
-            let (current_at, outcome) = keep_current(all, machines, location, &record).await;
+            let (current_at, outcome) = keep_current(backups, machines, location, &record).await;
             // After a failure, look again soon.
-            looked.insert(group, outcome.is_ok().then(Instant::now));
-            all.status.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
+            checked_at.insert(group, outcome.is_ok().then(Instant::now));
+            backups.status.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
-        all.status.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
-        all.status
+        backups.status.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
+        backups
+            .status
             .damaged
             .lock()
             .retain(|name, _| host.directory.current().machines.values().any(|it| it.name == *name));
-        all.status.scheduled.log_failures();
-        if looks_at_all {
-            all.idle.keep_only(|group| host.directory.current().machines.contains_key(&group));
-            ended = Instant::now();
+        backups.status.scheduled.log_failures();
+        if is_full_scan {
+            backups.idle.keep_only(|group| host.directory.current().machines.contains_key(&group));
+            last_scan_ended_at = Instant::now();
         }
     }
 }
 
-/// Writes a backup of a machine if one is due. Returns when the newest one had the machine's newest state, too.
+/// Writes a backup of a machine if one is due. Returns the time at which the newest backup had the machine's newest
+/// state, if that is known, and the outcome.
 async fn keep_current(
-    all: &Backups,
+    backups: &Backups,
     machines: &Machines,
     location: &Location,
     record: &MachineRecord,
 ) -> (Option<SystemTime>, anyhow::Result<()>) {
     let host = &machines.shared().host;
     let place = Place::of(location, host, record);
-    let own = place.draft(host.id());
-    let (newest, is_being_written) = match place.look(&own).await {
+    let own_draft = place.draft(host.id());
+    let (newest, is_being_written) = match place.look(&own_draft).await {
         Ok(found) => found,
         Err(error) => return (None, Err(error)),
     };
-    let damaged = all.status.damaged.lock().get(&record.name).cloned();
+    let damaged = backups.status.damaged.lock().get(&record.name).cloned();
     if let Some(name) = damaged
         && matches!(place.written_at(&name).await, Ok(None))
     {
-        all.status.damaged.lock().remove(&record.name);
+        backups.status.damaged.lock().remove(&record.name);
     }
     let current_at = newest.as_ref().map(|newest| newest.taken);
-    let from = all.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
+    let required_index = backups.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
     let last = newest.as_ref().map(Kept::name);
-    let newest = newest.filter(|newest| newest.index >= from);
+    let newest = newest.filter(|newest| newest.index >= required_index);
     let interval = host.settings.backups.interval;
     let between_looks = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL } else { INTERVAL };
+    // A host that is not the first choice waits this much longer, by when another one has looked and written the
+    // backup.
     let delay = (between_looks * 3 / 2).min(interval / 10);
     let age = newest.as_ref().and_then(|newest| newest.taken.elapsed().ok());
     let is_within = |delays: u32| age.is_some_and(|age| age < interval.saturating_add(delay * delays));
     if is_being_written || is_within(0) {
         return (current_at, Ok(()));
     }
-    let may_fail = all.status.scheduled.failures(record.group) < FAILURES_MAX;
-    let writing = Writing { all, machines, name: &record.name, place: &place, begun: SystemTime::now(), may_fail };
+    let may_fail = backups.status.scheduled.failures(record.group) < FAILURES_MAX;
+    let writing =
+        Writing { all: backups, machines, name: &record.name, place: &place, begun: SystemTime::now(), may_fail };
     match write_if_changed(&writing, record, newest, last, is_within(1)).await {
         Ok(true) => (Some(writing.begun), Ok(())),
         outcome => (current_at, outcome.map(drop)),
     }
 }
 
-/// `last` is the name of the newest backup, and `newest` is that too unless the archive asks for another. Returns false if this
-/// host leaves the backup to another one.
+/// Writes a backup, unless the machine is unchanged since the `newest` one. Returns `false` if this host leaves the
+/// backup to another one, which it may do only if it `may_wait`, or if another host has just written one.
+///
+/// `last` is the name of the newest backup. `newest` is the same backup, or `None` if the archive asks for a later one.
 async fn write_if_changed(
     writing: &Writing<'_>,
     record: &MachineRecord,
@@ -146,19 +155,20 @@ async fn write_if_changed(
     let read_from = earlier.as_ref().filter(|last| !last.recipe.packs.is_empty()).map(|last| last.recipe.source);
     let preferred = read_from.filter(|id| *id != source.host()).and_then(|id| Source::on(host, record, id));
     let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());
-    // The host whose replica is read goes first, so the state need not cross the network. If any replica will do, followers go
-    // first: the leader has the most work.
+    // The host whose replica is read goes first, so the state need not cross the network. If any replica will do,
+    // followers go first: the leader has the most work.
     if may_wait && (preferred.is_some() || (leads && read_from != Some(host.id()))) {
         return Ok(false);
     }
-    let scratch = (&*host.settings.data_dir, host.left_by_copies());
-    let draft = Arc::new(place.location.begin(&place.draft(host.id()), scratch).await?);
+    let reserve_bytes = host.left_by_copies();
+    let draft = Arc::new(place.location.begin(&place.draft(host.id()), &host.settings.data_dir, reserve_bytes).await?);
     let write = async {
-        // Only the draft protects the packs of that recipe.
+        // The packs of that recipe are protected only since the draft exists. If there is a newer backup, they may be
+        // gone.
         if place.newest().await? != last {
             return Ok(None);
         }
-        writing.write(&draft, earlier, (preferred, source)).await.map(Some)
+        writing.write(&draft, earlier, preferred, source).await.map(Some)
     };
     let written = tokio::select! {
         written = write => written,

@@ -44,26 +44,30 @@ const UPLOAD_TIME_MAX: Duration = Duration::from_secs(600);
 /// The stream of a backup's parts.
 pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
 
-/// Sends a backup of a machine, or the log after one. The copy of its state is made in a folder of the host's slot for trials, which is occupied
-/// meanwhile.
+/// Sends a backup of a machine, or the log after one. The copy of its state is made in a folder of the host's slot for
+/// trials, which is occupied meanwhile.
 pub async fn current(
-    (machines, all): (&Machines, &Backups),
-    asked: &BackupMachine,
+    machines: &Machines,
+    backups: &Backups,
+    request: &BackupMachine,
     timeout: Option<Duration>,
 ) -> Result<Parts, Refusal> {
-    let machine = machines.ready_for_backup(&asked.machine, timeout).await?;
+    let machine = machines.ready_for_backup(&request.machine, timeout).await?;
     let exchanges_calls = || read_blocking(|| machine.reader.exchanges_calls());
-    let archive = all.archives.of(&machine);
-    if let Some(after) = asked.log_after {
+    let archive = backups.archives.of(&machine);
+    if let Some(after) = request.log_after {
         let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
-        return Ok(log(machine.machine, machines.module_files().clone(), (after, through), archive));
+        return Ok(log(machine.machine, machines.module_files().clone(), after, through, archive));
     }
-    let kind =
-        if asked.keeps_pages { Kind::WithPages(machines.trial_room.enter_for_export().await?) } else { Kind::Compact };
+    let kind = if request.keeps_pages {
+        Kind::WithPages(machines.trial_room.enter_for_export().await?)
+    } else {
+        Kind::Compact
+    };
     let room = machines.trial_room.enter().await?;
     machine.check_name()?;
     if let Some(archive) = archive
-        && asked.keeps_log
+        && request.keeps_log
         && exchanges_calls()?
     {
         archive.lend(Some(machine.group.applied_index()));
@@ -75,12 +79,13 @@ pub async fn current(
 fn log(
     machine: Arc<Machine>,
     files: ModuleFiles,
-    (mut after, through): (Index, Index),
+    mut after: Index,
+    through: Index,
     archive: Option<Arc<Archive>>,
 ) -> Parts {
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
-        let mut to = ToClient(parts.clone(), Handle::current(), READ_TIME_MAX);
+        let mut to = ToClient::new(parts.clone(), READ_TIME_MAX);
         let mut send = || {
             while after < through {
                 let segment = segment_of(&machine, &files, after + 1..=through).map_err(io::Error::other)?;
@@ -120,31 +125,33 @@ fn usable(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
 /// Which backup is sent.
 enum Kind {
     Compact,
-    /// See [`BackupMachine::keeps_pages`]. An upload sets its pace, so it has a slot for exports, and soon leaves that for trials.
+    /// See [`BackupMachine::keeps_pages`]. The receiver's upload sets its pace, which may be slow. So it holds this
+    /// slot for exports, and gives up the slot for trials as soon as it has the state.
     WithPages((TrialFolder, OwnedSemaphorePermit)),
     /// A survivor's compact one.
     PossiblyOld,
 }
 
+/// Makes a backup on a thread of its own, and streams it. `room` is the slot for trials, with its folder.
 fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind: Kind) -> Parts {
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
         let cluster = &machine.host.member.cluster;
-        let left = machine.host.left_by_copies();
-        let to = |patience| BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), patience));
+        let reserve_bytes = machine.host.left_by_copies();
+        let to = |timeout| BufWriter::with_capacity(PART_BYTES, ToClient::new(parts.clone(), timeout));
         let held = machine.call_summary().held;
         let possibly_old = matches!(kind, Kind::PossiblyOld);
         let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
         let live = &machine.reader;
         let stop = &|| parts.is_closed();
         let made = if let Kind::WithPages(_slot) = kind {
-            let effort = &mut Effort::in_background(left, stop);
-            let images = machine.group.folder.run(|| Images::stored(live, effort));
+            let throttle = &mut Effort::in_background(reserve_bytes, stop);
+            let images = machine.group.folder.run(|| Images::stored(live, throttle));
             drop(room);
-            images.and_then(|images| back_up_images(live, images, label, to(UPLOAD_TIME_MAX), effort))
+            images.and_then(|images| back_up_images(live, images, label, to(UPLOAD_TIME_MAX), throttle))
         } else {
-            let made = back_up_marked(live, (room.0.path(), left), label, to(READ_TIME_MAX), stop);
+            let made = back_up_marked(live, room.0.path(), reserve_bytes, label, to(READ_TIME_MAX), stop);
             drop(room);
             made
         };
@@ -165,10 +172,10 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     let machine = usable(machines, name)?;
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), READ_TIME_MAX));
+    let to = BufWriter::with_capacity(PART_BYTES, ToClient::new(parts.clone(), READ_TIME_MAX));
     let client = parts.clone();
     tokio::spawn(async move {
-        if let Err(refusal) = machine.trials.salvage((name, through), to, move || client.is_closed()).await {
+        if let Err(refusal) = machine.trials.salvage(name, through, to, move || client.is_closed()).await {
             // The client may be gone.
             let _ = parts.send(Err(refusal)).await;
         }
@@ -176,16 +183,27 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     Ok(ReceiverStream::new(queue))
 }
 
-/// Writes to a client's stream, and waits so long for it to read.
-struct ToClient(mpsc::Sender<Result<BackupPart, Refusal>>, Handle, Duration);
+/// Writes to a client's stream, from a thread that may block.
+struct ToClient {
+    parts: mpsc::Sender<Result<BackupPart, Refusal>>,
+    runtime: Handle,
+    /// How long a write waits for the client to read.
+    timeout: Duration,
+}
+
+impl ToClient {
+    fn new(parts: mpsc::Sender<Result<BackupPart, Refusal>>, timeout: Duration) -> Self {
+        Self { parts, runtime: Handle::current(), timeout }
+    }
+}
 
 impl Write for ToClient {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = BackupPart { data: Bytes::copy_from_slice(bytes) };
-        match self.1.block_on(self.0.send_timeout(Ok(part), self.2)) {
+        match self.runtime.block_on(self.parts.send_timeout(Ok(part), self.timeout)) {
             Ok(()) => Ok(bytes.len()),
             Err(SendTimeoutError::Timeout(_)) => {
-                let why = format!("the client did not read for {} s", self.2.as_secs());
+                let why = format!("the client did not read for {} s", self.timeout.as_secs());
                 Err(io::Error::new(io::ErrorKind::TimedOut, why))
             }
             Err(SendTimeoutError::Closed(_)) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone")),

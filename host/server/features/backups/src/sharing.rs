@@ -1,5 +1,6 @@
-//! Whether backups and segments share their data. Jobs may copy or expire single files of a location that an earlier release has
-//! written, so that keeps whole files until the operator says otherwise. A file in the location records the decision.
+//! Whether backups and segments share their data. Jobs may copy or expire single files of a location that an earlier
+//! release has written, so that keeps whole files until the operator says otherwise. A file in the location records the
+//! decision.
 
 use telegraft_backup::{
     Location,
@@ -17,16 +18,19 @@ const WHOLE: &str = "whole-files";
 /// Number of machines without a recipe at which the search for one ends. All backups and segments wait for it.
 const WHOLE_FOLDERS_MAX: u32 = 32;
 
-/// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the first backups
-/// of a new cluster would otherwise count as those of an earlier release.
-pub async fn shares(all: &Backups, host: &HostState) -> anyhow::Result<bool> {
-    let Some(location) = all.location.as_ref().filter(|_| host.settings.backups.whole_files != Some(true)) else {
+/// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the
+/// first backups of a new cluster would otherwise count as those of an earlier release.
+pub async fn shares(backups: &Backups, host: &HostState) -> anyhow::Result<bool> {
+    let Some(location) = &backups.location else { return Ok(false) };
+    if host.settings.backups.whole_files == Some(true) {
         return Ok(false);
-    };
-    let shares = *all.shares.get_or_try_init(|| Box::pin(decide(location, host))).await?;
+    }
+    let shares = *backups.shares.get_or_try_init(|| Box::pin(decide(location, host))).await?;
     Ok(shares && host.directory.current().supports(ClusterFeature::ChunkedStates))
 }
 
+/// Decides whether the location gets shared files, and records that there. The setting `whole_files = false` comes
+/// first, then an earlier decision, and then what the location already contains.
 async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
     let place = records_in(location);
     let mut found = recorded(&place).await?;
@@ -36,7 +40,7 @@ async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
         shares
     } else {
         let may_share = is_new_or_shared(location).await?;
-        // They may be those of a host that has decided meanwhile.
+        // The backups that were found may be those of a host that has decided meanwhile, so its decision is read again.
         found = recorded(&place).await?;
         found.unwrap_or(may_share)
     };
@@ -53,6 +57,7 @@ async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
     Ok(shares)
 }
 
+/// The decision that the location records: `true` for shared files, and `None` if there is none.
 async fn recorded(place: &Location) -> anyhow::Result<Option<bool>> {
     let listed = place.list_after("s").await?;
     let has = |name: &str| listed.iter().any(|file| file.name == name);

@@ -33,7 +33,8 @@ use telegraft_server_member::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::{Code, Streaming, transport::Channel};
 
-/// How long to wait for the first part of another host's backup, before which that host reads all of the state, and for the others.
+/// How long to wait for the first part of another host's backup, before which that host reads all of the state, and for
+/// the others.
 const COPY_TIMEOUT: Duration = Duration::from_hours(6);
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often, and after which pause, to ask a host again that is making another copy.
@@ -73,7 +74,8 @@ impl Source {
         }
     }
 
-    /// The newest entry that changed the machine `name`, or may have. This host's replica must be current by the deadline.
+    /// The newest entry that changed the machine `name`, or may have. This host's replica must be current by the
+    /// deadline.
     pub async fn newest_change(&self, host: &HostState, name: &str, deadline: Instant) -> Result<Index, Refusal> {
         match self {
             Self::Here(machine) => {
@@ -99,19 +101,20 @@ impl Source {
         }
     }
 
-    /// Begins a backup of the machine `name`; see [`BackupMachine::keeps_pages`]. Waits while a trial or another copy is running.
+    /// Begins a backup of the machine `name`; see [`BackupMachine::keeps_pages`]. Waits while a trial or another copy
+    /// is running.
     pub async fn open(self, machines: &Machines, name: &str, keeps_pages: bool) -> anyhow::Result<Opened> {
-        let asked = BackupMachine { machine: name.to_owned(), keeps_pages, ..BackupMachine::default() };
+        let request = BackupMachine { machine: name.to_owned(), keeps_pages, ..BackupMachine::default() };
         match self {
             Self::Here(machine) => {
                 if let Some(why) = machine.group.status.now().unsound() {
                     bail!("{why}");
                 }
-                Ok(Opened::Here(machine, asked, machines.trial_room.enter_soon().await?))
+                Ok(Opened::Here(machine, request, machines.trial_room.enter_soon().await?))
             }
             Self::Elsewhere(_, channel) => {
                 let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-                tokio::spawn(pass_on(fetch(&machines.shared().host, channel, &asked).await?, parts));
+                tokio::spawn(pass_on(fetch(&machines.shared().host, channel, &request).await?, parts));
                 Ok(Opened::Elsewhere(queue))
             }
         }
@@ -129,27 +132,30 @@ pub enum Opened {
 impl Opened {
     /// Writes it. Blocks.
     pub fn write(self, to: &mut dyn Write, stop: &dyn Fn() -> bool) -> anyhow::Result<BackupInfo> {
-        let (machine, asked, (folder, slot)) = match self {
-            Self::Here(machine, asked, room) => (machine, asked, room),
+        let (machine, request, (folder, slot)) = match self {
+            Self::Here(machine, request, room) => (machine, request, room),
             Self::Elsewhere(queue) => {
-                let mut arriving = Arriving { queue, part: io::Cursor::default(), to };
-                let info = read_backup(&mut arriving, None)?;
-                io::copy(&mut arriving, &mut io::sink())?;
+                let mut reader = Arriving { queue, part: io::Cursor::default(), to };
+                let info = read_backup(&mut reader, None)?;
+                io::copy(&mut reader, &mut io::sink())?;
                 return Ok(info);
             }
         };
         let cluster = &machine.host.member.cluster;
-        let left = machine.host.left_by_copies();
+        let reserve_bytes = machine.host.left_by_copies();
         let held = machine.call_summary().held;
-        let label = Label { cluster, machine: &asked.machine, origin: &machine.origin, possibly_old: false, held };
-        if !asked.keeps_pages {
+        let label = Label { cluster, machine: &request.machine, origin: &machine.origin, possibly_old: false, held };
+        if !request.keeps_pages {
             let to = Leaving { to, slot: Some(slot) };
-            return Ok(repairing(&machine, back_up_marked(&machine.reader, (folder.path(), left), label, to, stop))?);
+            return Ok(repairing(
+                &machine,
+                back_up_marked(&machine.reader, folder.path(), reserve_bytes, label, to, stop),
+            )?);
         }
-        let effort = &mut Effort::in_background(left, stop);
-        let images = machine.group.folder.run(|| Images::stored(&machine.reader, effort));
+        let throttle = &mut Effort::in_background(reserve_bytes, stop);
+        let images = machine.group.folder.run(|| Images::stored(&machine.reader, throttle));
         drop((folder, slot));
-        Ok(repairing(&machine, images.and_then(|images| back_up_images(&machine.reader, images, label, to, effort)))?)
+        Ok(repairing(&machine, images.and_then(|images| back_up_images(&machine.reader, images, label, to, throttle)))?)
     }
 }
 
@@ -192,7 +198,8 @@ impl Read for Arriving<'_> {
     }
 }
 
-/// Writes a state that has been copied. It first leaves the slot for trials, which must not wait for a folder that hangs.
+/// Writes a state that has been copied. It frees the slot for trials before its first write, because trials must not
+/// wait for a destination that hangs.
 struct Leaving<'d> {
     to: &'d mut dyn Write,
     slot: Option<OwnedSemaphorePermit>,
@@ -223,25 +230,25 @@ pub fn segment_of(
 }
 
 /// Asks another host for a backup.
-async fn fetch(host: &HostState, channel: Channel, asked: &BackupMachine) -> Result<Streaming<BackupPart>, Refusal> {
-    let request = || introduced(host, asked.clone(), None);
+async fn fetch(host: &HostState, channel: Channel, request: &BackupMachine) -> Result<Streaming<BackupPart>, Refusal> {
+    let new_request = || introduced(host, request.clone(), None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
-    let mut begun = machines.backup(request()).await;
+    let mut response = machines.backup(new_request()).await;
     for _ in 0..BUSY_ATTEMPTS_MAX {
-        if !begun.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
+        if !response.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
             break;
         }
         tokio::time::sleep(BUSY_PAUSE).await;
-        begun = machines.backup(request()).await;
+        response = machines.backup(new_request()).await;
     }
-    Ok(begun.map_err(|status| refusals::of_status(&status))?.into_inner())
+    Ok(response.map_err(|status| refusals::of_status(&status))?.into_inner())
 }
 
 /// Passes on the parts of a backup, until its end or its first failure.
 async fn pass_on(mut parts: Streaming<BackupPart>, to: mpsc::Sender<io::Result<Bytes>>) {
-    let mut patience = COPY_TIMEOUT;
+    let mut timeout = COPY_TIMEOUT;
     loop {
-        let part = match tokio::time::timeout(patience, parts.message()).await {
+        let part = match tokio::time::timeout(timeout, parts.message()).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(part))) => Ok(part.data),
             Ok(Err(status)) => Err(io::Error::other(refusals::of_status(&status))),
@@ -251,6 +258,6 @@ async fn pass_on(mut parts: Streaming<BackupPart>, to: mpsc::Sender<io::Result<B
         if to.send(part).await.is_err() || has_failed {
             return;
         }
-        patience = PART_TIMEOUT;
+        timeout = PART_TIMEOUT;
     }
 }

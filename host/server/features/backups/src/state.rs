@@ -35,7 +35,7 @@ impl Backups {
     /// Fails if `backups.folder` cannot be used.
     pub fn new(settings: &Settings, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
         let location = Location::of_backups(&settings.backups.folder)?;
-        let archives_in = location.clone().filter(|_| settings.backups.archives());
+        let archives_in = if settings.backups.archives() { location.clone() } else { None };
         Ok(Arc::new(Self {
             location,
             archives_in,

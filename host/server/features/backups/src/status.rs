@@ -11,8 +11,8 @@ use telegraft_config::settings::Settings;
 /// Duration of one round over all machines at which a warning is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Time beyond `backups.interval` after which a backup is late. Hosts look into a bucket every ten minutes, a leader waits for
-/// its followers, and a large backup takes a while.
+/// Time beyond `backups.interval` after which a backup is late. Hosts look into a bucket every ten minutes, a leader
+/// waits for its followers, and a large backup takes a while.
 const LATE_AFTER: Duration = Duration::from_secs(1_800);
 
 /// What this host writes to `backups.folder` by itself.
@@ -41,7 +41,9 @@ impl Default for BackupStatus {
 impl BackupStatus {
     /// Describes the backups and archives that are late or have failed.
     pub fn alarms(&self, Settings { backups, .. }: &Settings) -> impl Iterator<Item = String> {
-        let late = self.scheduled.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
+        let writes_backups = !backups.folder.as_os_str().is_empty();
+        let late = self.scheduled.late(backups.interval);
+        let late = if writes_backups { late } else { None };
         let records = self.records.lock().clone();
         let damaged = self.damaged.lock().first_key_value().map(|(machine, file)| {
             format!(
@@ -110,12 +112,16 @@ impl Written {
         }
     }
 
-    /// Records when the newest backup of a machine had its newest state, and why the one that is due could not be written.
+    /// Records when the newest backup of a machine had its newest state, and why the one that is due could not be
+    /// written.
     pub fn set(&self, group: u64, machine: &str, current_at: Option<SystemTime>, failed: Option<String>) {
         let mut all = self.machines.lock();
-        // After a failure it may be unknown. The backup is still there.
-        let before = all.get(&group).and_then(|known| known.current_at).filter(|_| failed.is_some());
-        let failures = if failed.is_some() { all.get(&group).map_or(0, |known| known.failures) + 1 } else { 0 };
+        // A failed attempt may not have found out the time, but the earlier backup is still there.
+        let (before, failures) = match all.get(&group) {
+            _ if failed.is_none() => (None, 0),
+            Some(known) => (known.current_at, known.failures + 1),
+            None => (None, 1),
+        };
         all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed, failures });
     }
 
@@ -147,16 +153,16 @@ impl Written {
         self.machines.lock().retain(|group, _| exists(*group));
     }
 
-    /// How outdated the most outdated backup is. A machine without one counts since the host's start. `None` if the host writes
-    /// no backups.
+    /// How outdated the most outdated backup is. A machine without one counts since the host's start. `None` if the
+    /// host writes no backups.
     pub fn age(&self) -> Option<Duration> {
         let oldest = self.machines.lock().values().map(|known| known.current_at.unwrap_or(self.began)).min()?;
         // The clock may have been set back.
         Some(oldest.elapsed().unwrap_or_default())
     }
 
-    /// Describes the most outdated backup if it is late, for whatever reason. `None` if it is not. Only for a host that writes
-    /// backups, at this interval.
+    /// Describes the most outdated backup if it is late, for whatever reason. `None` if it is not. Only for a host that
+    /// writes backups, at this interval.
     pub fn late(&self, interval: Duration) -> Option<String> {
         // If the first call hangs, nothing is known.
         let age = self.age().or_else(|| self.began.elapsed().ok())?;
@@ -178,7 +184,9 @@ impl Written {
     pub fn log_failures(&self) {
         let now = self.describe();
         let mut logged = self.logged.lock();
-        if let Some(why) = now.as_ref().filter(|_| now != *logged) {
+        if now != *logged
+            && let Some(why) = &now
+        {
             tracing::error!("{why}");
         }
         *logged = now;

@@ -54,7 +54,7 @@ pub struct Last {
 
 impl Drop for Last {
     fn drop(&mut self) {
-        // It may have millions of allocations.
+        // A recipe may have millions of allocations, so freeing it here would block an I/O thread.
         let recipe = std::mem::take(&mut self.recipe);
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn_blocking(move || drop(recipe));
@@ -82,18 +82,19 @@ impl Writing<'_> {
         Ok(Last::default())
     }
 
-    /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it its name,
-    /// and removes those that are no longer kept. Returns its index. Without `last`, it is a complete file.
+    /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it
+    /// its name, and removes those that are no longer kept. Returns its index. Without `last`, it is a complete file.
     pub async fn write(
         &self,
         draft: &Arc<Draft>,
         last: Option<Last>,
-        (preferred, usual): (Option<Source>, Source),
+        preferred: Option<Source>,
+        usual: Source,
     ) -> anyhow::Result<Index> {
         let packs = Packs::list(self.place).await?;
         let settings = &self.host().settings.backups;
-        let grace = (&self.all.spared, settings.interval / 2);
-        if let Err(error) = packs.remove_unused(self.place, &self.place.draft(self.host().id()), grace).await {
+        let own_draft = self.place.draft(self.host().id());
+        if let Err(error) = packs.remove_unused(self.place, &own_draft, &self.all.spared, settings.interval / 2).await {
             tracing::warn!(machine = self.name, error = chain(&*error), "unused chunks stay in backups.folder");
         }
         let Some(last) = last else { return self.write_whole(draft, usual).await };
@@ -104,15 +105,17 @@ impl Writing<'_> {
         let last = Arc::new((last, usable));
         if let Some(source) = preferred {
             match self.upload(source, last.clone(), &packs.location).await? {
-                Ok(uploaded) => return self.write_recipe(draft, uploaded).await,
+                Ok((recipe, index)) => return self.write_recipe(draft, recipe, index).await,
                 Err(error) => {
                     tracing::info!(machine = self.name, error = chain(&*error), "a backup tries another replica");
                 }
             }
         }
-        self.write_recipe(draft, self.upload(usual, last, &packs.location).await??).await
+        let (recipe, index) = self.upload(usual, last, &packs.location).await??;
+        self.write_recipe(draft, recipe, index).await
     }
 
+    /// Writes the backup as one complete file, which shares nothing.
     async fn write_whole(&self, draft: &Arc<Draft>, source: Source) -> anyhow::Result<Index> {
         let opened = source.open(self.machines, self.name, false).await?;
         let to = draft.clone();
@@ -149,7 +152,7 @@ impl Writing<'_> {
         let packing = spawn_blocking(move || {
             let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
             let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));
-            let mut packer = Packer::new((&last.0.recipe, &last.1), &is_shared, &upload);
+            let mut packer = Packer::new(&last.0.recipe, &last.1, &is_shared, &upload);
             let info = opened.write(&mut packer, &|| files.is_closed())?;
             ensure!(info.origin == origin, "another machine has got its name meanwhile");
             Ok((packer.finish(origin, from)?, info.index))
@@ -167,7 +170,9 @@ impl Writing<'_> {
         Ok(packing.await?)
     }
 
-    async fn write_recipe(&self, draft: &Arc<Draft>, (recipe, index): (Recipe, Index)) -> anyhow::Result<Index> {
+    /// Writes the recipe of uploaded chunks, and gives it the backup's name. Removes it again if a file that it needs
+    /// is gone.
+    async fn write_recipe(&self, draft: &Arc<Draft>, recipe: Recipe, index: Index) -> anyhow::Result<Index> {
         let to = draft.clone();
         let write = move || {
             let mut file = Vec::new();
@@ -179,9 +184,11 @@ impl Writing<'_> {
         let (packs, modules) = spawn_blocking(write).await??;
         let name = self.place.file_name(self.begun, index);
         draft.finish(&name, &|_| {}).await?;
-        // Only now do other hosts certainly see what it needs.
-        let listed = (Packs::list(self.place).await?, Modules::list(&self.place.location.outer(), self.host()).await?);
-        if !packs.iter().all(|pack| listed.0.has(pack)) || !modules.iter().all(|digest| listed.1.has(digest)) {
+        // Only now do other hosts certainly see which files the backup needs. One may have removed some before that.
+        let stored_packs = Packs::list(self.place).await?;
+        let stored_modules = Modules::list(&self.place.location.outer(), self.host()).await?;
+        if !packs.iter().all(|pack| stored_packs.has(pack)) || !modules.iter().all(|digest| stored_modules.has(digest))
+        {
             self.place.location.remove(&name).await?;
             return Err(anyhow!("files that it needs were removed while it was written"));
         }

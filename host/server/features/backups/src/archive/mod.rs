@@ -1,6 +1,6 @@
-//! Archives the logs of the machines that have a replica on this host: writes their applied entries as segments beside their
-//! backups. Hosts that share the location need no agreement, because committed entries are the same everywhere: each writes
-//! what it has and does not find there. `rest.rs` does so once more before a replica ends.
+//! Archives the logs of the machines that have a replica on this host: writes their applied entries as segments beside
+//! their backups. Hosts that share the location need no agreement, because committed entries are the same everywhere:
+//! each writes what it has and does not find there. `rest.rs` does so once more before a replica ends.
 
 pub mod rest;
 
@@ -21,7 +21,7 @@ use telegraft_backup::{
 use telegraft_machine::{Happened, Segment};
 use telegraft_ports::chain;
 use telegraft_raft::Index;
-use telegraft_server_cluster::machines::{Machine, Machines, per_machine::Entry};
+use telegraft_server_cluster::machines::{Machine, Machines};
 use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::task::spawn_blocking;
 
@@ -40,15 +40,17 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of machines that are archived at a time. Each has a segment in memory.
 const MACHINES_AT_ONCE: usize = 4;
-/// Minimum time between two backups that gaps ask for, in units of `backups.log_interval`. A gap may come from overload, to
-/// which each backup adds.
+/// Minimum time between two backups that gaps ask for, in units of `backups.log_interval`. A gap may come from
+/// overload, to which each backup adds.
 const GAP_BACKUP_INTERVALS: u32 = 10;
 
 /// What this host knows of one machine's archive.
 #[derive(Default)]
 struct Progress {
-    /// The replica and the name for which this holds. With another name, the machine has another place.
-    of: (Weak<Machine>, String),
+    /// The replica for which all of this holds.
+    replica: Weak<Machine>,
+    /// The machine's name, for which all of this holds. With another name, the machine has another place.
+    name: String,
     /// When the last attempt began, and the time until the next one.
     pause: Option<(Instant, Duration)>,
     /// Whether the last attempt found a backup, and archived what this host has. There may be a gap before that.
@@ -66,62 +68,63 @@ struct Progress {
 }
 
 /// Archives the entries that are due, as long as the host runs.
-pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     if !host.settings.backups.archives() {
         return;
     }
-    let mut known = BTreeMap::<u64, Progress>::new();
+    let mut progress_by_group = BTreeMap::<u64, Progress>::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        all.status.archives.begin_round();
+        backups.status.archives.begin_round();
         let mut due = Vec::new();
-        for (machine, archive) in all.archives.all() {
-            if known.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
-                due.push(known.remove(&machine.group.id).unwrap_or_default().attempt(
-                    all,
-                    location,
-                    machines,
-                    (machine, archive),
-                ));
+        for (machine, archive) in backups.archives.all() {
+            if progress_by_group.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
+                let progress = progress_by_group.remove(&machine.group.id).unwrap_or_default();
+                due.push(progress.attempt(backups, location, machines, machine, archive));
             }
         }
-        known.extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
-        known.retain(|group, _| machines.of_group(*group).is_some());
-        all.status.archives.keep_only(|group| known.contains_key(&group));
-        all.status.archives.log_failures();
+        progress_by_group
+            .extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
+        progress_by_group.retain(|group, _| machines.of_group(*group).is_some());
+        backups.status.archives.keep_only(|group| progress_by_group.contains_key(&group));
+        backups.status.archives.log_failures();
     }
 }
 
 impl Progress {
+    /// Whether the pause is over. A working archive is also due at once if a compaction of the log waits for it.
     fn is_due(&self, machine: &Machine) -> bool {
-        self.pause.is_none_or(|(begun, pause)| begun.elapsed() >= pause)
+        self.pause.is_none_or(|(started_at, pause)| started_at.elapsed() >= pause)
             || (self.works && machine.group.snapshots.compactions.are_waiting())
     }
 
     /// Archives a machine's new entries, and publishes the outcome. Returns the machine's group, and what is known now.
     async fn attempt(
         mut self,
-        all: &Backups,
+        backups: &Backups,
         location: &Location,
         machines: &Machines,
-        (machine, archive): Entry<Archive>,
+        machine: Arc<Machine>,
+        archive: Arc<Archive>,
     ) -> (u64, Self) {
         let host = &machine.host;
         let group = machine.group.id;
         let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
         let replica = Arc::downgrade(&machine);
-        if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
-            if self.of.0.ptr_eq(&replica) {
+        let is_same_replica = self.replica.ptr_eq(&replica);
+        if !is_same_replica || self.name != record.name {
+            if is_same_replica {
                 archive.forget_requests();
             }
-            self = Self { of: (replica, record.name.clone()), ..Self::default() };
+            self = Self { replica, name: record.name.clone(), ..Self::default() };
             archive.through.store(0, Relaxed);
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let now = SystemTime::now();
-        let outcome = self.catch_up(&Place::of(location, host, &record), (all, machines), &machine, &archive).await;
-        // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
+        let outcome = self.catch_up(&Place::of(location, host, &record), backups, machines, &machine, &archive).await;
+        // A halted replica counts as a failure: what it has applied is archived, but later entries will not be. Waiting
+        // for another host's state is no failure.
         let outcome = match machine.group.status.now() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
             _ => Err(anyhow!("the machine is halted on this host")),
@@ -131,16 +134,18 @@ impl Progress {
         // Hosts that were started together should not write the same entries at the same moment.
         let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
         let is_current = self.works && failure.is_none();
-        self.pause = Some((begun, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
-        all.status.archives.set(group, &record.name, is_current.then_some(now), failure);
+        self.pause = Some((started_at, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
+        backups.status.archives.set(group, &record.name, is_current.then_some(now), failure);
         (group, self)
     }
 
-    /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could follow.
+    /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could
+    /// follow.
     async fn catch_up(
         &mut self,
         place: &Place,
-        of_host: (&Backups, &Machines),
+        backups: &Backups,
+        machines: &Machines,
         machine: &Arc<Machine>,
         archive: &Archive,
     ) -> anyhow::Result<bool> {
@@ -153,12 +158,14 @@ impl Progress {
             return Ok(true);
         }
         let Some((oldest, newest)) = place.backed_up().await? else {
-            // Not at the first attempt: a machine that replaces another one has its name only for a moment.
+            // A backup is requested only from the second attempt on: a machine that is about to replace another one has
+            // its present name only for a moment.
             if self.pause.is_some() {
                 archive.ask_for_backup(1);
             }
             return Ok(false);
         };
+        // This host cannot supply entries that its log no longer has, and nobody needs those before the oldest backup.
         let mut through = through.max(oldest).max(machine.log.first_index().saturating_sub(1));
         self.restorable = self.restorable.max(newest);
         place.archive().create().await?;
@@ -169,18 +176,18 @@ impl Progress {
             if through >= applied {
                 break;
             }
-            // A host with a shorter log may have written later entries.
+            // A host whose log begins later may have written later entries already. The new segment ends before those.
             let later = segments.partition_point(|segment| segment.first <= through);
             let last = segments.get(later).map_or(applied, |segment| applied.min(segment.first - 1));
             let draft = place.draft(machine.host.id()) + &self.draft_suffix;
-            segments.insert(later, write((place, &draft), of_host, machine, through + 1..=last).await?);
+            segments.insert(later, write(place, &draft, backups, machines, machine, through + 1..=last).await?);
         }
         self.restorable = end_of(&segments, self.restorable);
         self.ask_after_engine_change(machine, archive, applied).await.map(|()| true)
     }
 
-    /// Asks for a backup after the newest change of the engine. Its digest confirms a replay of the old engine's entries, and
-    /// later points need no such replay.
+    /// Asks for a backup after the newest change of the engine. Its digest confirms a replay of the old engine's
+    /// entries, and later points need no such replay.
     async fn ask_after_engine_change(
         &mut self,
         machine: &Machine,
@@ -219,18 +226,19 @@ impl Progress {
     }
 }
 
-/// Writes a segment with the first of the `wanted` entries.
+/// Writes one segment, which has as many of the `wanted` entries as fit, from the first one on.
 async fn write(
-    (place, draft): (&Place, &str),
-    (all, machines): (&Backups, &Machines),
+    place: &Place,
+    draft: &str,
+    backups: &Backups,
+    machines: &Machines,
     machine: &Arc<Machine>,
     wanted: RangeInclusive<Index>,
 ) -> anyhow::Result<Archived> {
     let host = &machine.host;
     let archive = place.archive();
-    let is_sharing = shares(all, host).await?;
-    let scratch = (&*host.settings.data_dir, host.left_by_copies());
-    let draft = Arc::new(archive.begin_unseen(draft, scratch).await?);
+    let is_sharing = shares(backups, host).await?;
+    let draft = Arc::new(archive.begin_unseen(draft, &host.settings.data_dir, host.left_by_copies()).await?);
     let to = draft.clone();
     let origin = place.origin.clone();
     let machine = machine.clone();
@@ -245,10 +253,11 @@ async fn write(
     };
     let write = async {
         let (archived, shared) = spawn_blocking(fill).await??;
+        // The record that the segment uses a module is written before the segment, so that the module is not removed.
         for (module, bytes) in shared {
             let name = Use { origin: place.origin.clone(), last: archived.last, module }.name();
             put(&place.location, host, &name, archived.name().into()).await?;
-            Modules::list(&place.location.outer(), host).await?.provide(&all.compared, module, bytes).await?;
+            Modules::list(&place.location.outer(), host).await?.provide(&backups.compared, module, bytes).await?;
         }
         draft.finish(&archived.name(), &|_| {}).await.map(|()| archived)
     };

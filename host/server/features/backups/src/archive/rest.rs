@@ -1,5 +1,6 @@
-//! Archives the rest of a log before its replica ends on this host, or says what is missing. Each host does so for itself, when
-//! it stops and before it removes a replica. The host that a client asks to drop a machine looks at the result.
+//! Archives the rest of a log before its replica ends on this host, or says what is missing. Each host does so for
+//! itself, when it stops and before it removes a replica. The host that a client asks to drop a machine looks at the
+//! result.
 
 use std::{
     sync::Arc,
@@ -10,7 +11,7 @@ use anyhow::{anyhow, bail, ensure};
 use futures::StreamExt as _;
 use telegraft_backup::names::{end_of, segments_after};
 use telegraft_ports::chain;
-use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as Unnaming};
+use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as NameChange};
 use telegraft_raft::Index;
 use telegraft_server_base::{process::backoff::Backoff, refusal::Refusal};
 use telegraft_server_cluster::{
@@ -46,11 +47,12 @@ pub struct Archiver<'a> {
 
 impl<'a> Archiver<'a> {
     /// The archiver of a host.
-    pub fn new(all: &'a Backups, machines: &'a Machines) -> Self {
-        Self { all, machines }
+    pub fn new(backups: &'a Backups, machines: &'a Machines) -> Self {
+        Self { all: backups, machines }
     }
 
-    /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any more.
+    /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any
+    /// more.
     pub async fn before_stop(&self) {
         let directory = self.machines.shared().host.directory.current();
         let deadline = Instant::now() + STOP_TIME_MAX;
@@ -96,7 +98,7 @@ impl<'a> Archiver<'a> {
                 }
                 ensure!(Instant::now() < deadline, TOO_SLOW);
                 group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, (self.all, self.machines), &machine, &archived).await?, NO_BACKUP);
+                ensure!(progress.catch_up(&place, self.all, self.machines, &machine, &archived).await?, NO_BACKUP);
             }
             ensure!(archived.through() >= last, "this host has not applied all of them");
             Ok(())
@@ -110,11 +112,12 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Renames or drops a machine; see [`Operation::unname`]. The warning also says if the writes of a dropped one are not archived.
+    /// Renames or drops a machine; see [`Operation::unname`]. The warning also says if the writes of a dropped one are
+    /// not archived.
     pub async fn unname(
         &self,
         operation: Operation,
-        change: Unnaming,
+        change: NameChange,
         force: bool,
     ) -> Result<(MachineRecord, Option<String>), Refusal> {
         let dropped = operation.check_unnaming(&change).await?;
@@ -124,8 +127,9 @@ impl<'a> Archiver<'a> {
         Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
     }
 
-    /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have archived its
-    /// writes. Returns the change's result, and a warning if they have not done so within the client's `timeout`.
+    /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have
+    /// archived its writes. Returns the change's result, and a warning if they have not done so within the client's
+    /// `timeout`.
     async fn check_after<T>(
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
@@ -133,21 +137,22 @@ impl<'a> Archiver<'a> {
         timeout: Option<Duration>,
     ) -> Result<(T, Option<String>), Refusal> {
         let host = &self.machines.shared().host;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let timeout = timeout.unwrap_or(Duration::MAX);
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
         let (Some(location), Some(record)) = (&self.all.archives_in, record) else { return Ok((change.await?, None)) };
-        let here = self.machines.of_group(record.group);
-        let before = newest_write(self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
+        let local_replica = self.machines.of_group(record.group);
+        let before = newest_write(self.machines, &record, started_at + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
-        // Such as the `main` of a new cluster, which a restore replaces. It can have no data.
+        // A machine that never had a module has no data to archive, such as the `main` of a new cluster that a restore
+        // replaces.
         let is_blank = |machine: &Arc<Machine>| machine.reader.module_digests().is_empty();
-        if record.restored.is_empty() && here.as_ref().is_some_and(is_blank) {
+        if record.restored.is_empty() && local_replica.as_ref().is_some_and(is_blank) {
             return Ok((changed, None));
         }
-        let after = here.map_or(0, |machine| machine.group.positions.work.get());
+        let after = local_replica.map_or(0, |machine| machine.group.positions.work.get());
 
-        let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(begun + STOP_TIME_MAX.min(timeout / 4 * 3));
+        let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(started_at + STOP_TIME_MAX.min(timeout / 4 * 3));
         let place = Place::of(location, host, &record);
         let missing = until_archived(&place, before.map(|before| before.max(after)), deadline).await.err();
         let warning = missing.map(|why| {
