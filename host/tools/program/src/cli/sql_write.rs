@@ -21,7 +21,7 @@ use telegraft_proto::v1::{
     ChangeRows, ChangedRows, LocateMachine, SqlValue, TriedRow, TriedRows, TriedTable,
     telegraft_client::TelegraftClient,
 };
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{
     many::{self, Done, Selection},

@@ -129,7 +129,7 @@ async fn write(
     let draft_name = format!("{name}.part");
     let scratch = env::temp_dir();
     let draft = tokio::select! {
-        draft = location.begin(&draft_name, (&scratch, 0)) => draft.map_err(failed)?,
+        draft = location.begin(&draft_name, &scratch, 0) => draft.map_err(failed)?,
         () = signals.wait() => return interrupted(),
     };
     let write = async {

@@ -108,7 +108,7 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
             return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
         }
     }
-    let ask = async |connection: &Connection, known: &Known| match prefix {
+    let ask = async |connection: &Connection, position: &Known| match prefix {
         Some(_) => of_prefix(connection, &target.machine, position.journal).await,
         None => of_machine(connection, &target.machine, position.cursor).await,
     };
