@@ -638,6 +638,7 @@ impl Object {
         Ok(self.part.split_to(max.min(self.part.len())))
     }
 
+    /// Requests the next part of the object, and buffers it. The response also tells the object's size and ETag.
     async fn fetch(&mut self, policy: Awaited) -> anyhow::Result<()> {
         let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());

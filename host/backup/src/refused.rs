@@ -28,6 +28,8 @@ pub struct Refused {
 }
 
 impl Refused {
+    /// Takes the code and the message from the XML `body` of an error response, and decides whether the error is
+    /// transient.
     fn new(status: StatusCode, body: &str) -> Self {
         let element = |name: &str| {
             let (_, rest) = body.split_once(&format!("<{name}>"))?;

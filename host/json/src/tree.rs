@@ -67,6 +67,7 @@ impl<'j> Reader<'j> {
         }
     }
 
+    /// Consumes the next value, which is within `depth` lists and objects.
     fn value(&mut self, depth: usize) -> Result<Json<'j>, Mismatch> {
         let is_list = self.takes("[");
         if !is_list && !self.takes("{") {

@@ -37,6 +37,7 @@ pub struct File {
 }
 
 impl File {
+    /// Prepares the file at `path`. It is compressed in advance if its type compresses well, and the result is smaller.
     pub fn new(path: &str, content: Bytes) -> Self {
         let kind = content_type(path);
         let is_text = kind.starts_with("text/");

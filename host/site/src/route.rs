@@ -103,6 +103,7 @@ fn retry_match_of(route: &v1::Route) -> Result<RetryMatch, String> {
 }
 
 impl Route {
+    /// Checks the definition of one route of a project that has these `machines`.
     fn new(definition: v1::Route, machines: &[String]) -> Result<Self, String> {
         if !HTTP_METHODS.contains(&&*definition.http_method) {
             return Err(format!("its HTTP method must be one of {}", HTTP_METHODS.join(", ")));
@@ -155,6 +156,7 @@ impl Route {
         route.check_headers().map(|()| route)
     }
 
+    /// Checks the headers that the module is to see, and the one with a request's id. No credentials may be among them.
     fn check_headers(&self) -> Result<(), String> {
         let definition = &self.of;
         if !definition.id_header.is_empty() && !definition.id_field.is_empty() {

@@ -124,6 +124,7 @@ impl Computed for Assembled {
             let part_index = self.ends.partition_point(|end| *end <= offset);
             let Some(part) = self.recipe.parts.get(part_index) else { return Ok(Bytes::new()) };
             let offset_in_part = (offset + part.bytes - self.ends[part_index]) as usize;
+            // The part is a module, literal bytes, or a list of chunks, of which one batch is fetched.
             if let Ok(digest) = Digest::try_from(&*part.module) {
                 let module = read_module(&self.location, &self.recipe.origin, digest).await?;
                 ensure!(module.len() as u64 == part.bytes, "the module {digest} has another size than the backup says");

@@ -70,6 +70,7 @@ pub(super) struct Shown {
 }
 
 impl Cells {
+    /// The reader for the column at `index` among the table's `columns`.
     pub(super) fn new(columns: &[Column], index: usize, options: &Options, expects_point: bool) -> Self {
         let is_this = |name: &String| names::find(columns, name) == Some(index);
         let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));

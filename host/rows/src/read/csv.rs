@@ -162,12 +162,13 @@ impl<R: Read> CsvReader<R> {
         self.header.fields.get(index).map(|(name, _)| &**name).filter(|name| !name.is_empty())
     }
 
+    /// Checks a record, and converts its fields to values. A field that a short record lacks counts as empty.
     fn row(&mut self, record: &Record) -> Checked<Row> {
         self.check_quoting(record)?;
         self.check_shape(record)?;
         let mut values = Vec::with_capacity(self.cells.len());
         for (index, cells) in &mut self.cells {
-            let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.lines.1 });
+            let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.last_line });
             let value = cells.read(cell(record, *index, field, &self.header, self.quotes_all));
             values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
             if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
@@ -178,7 +179,7 @@ impl<R: Read> CsvReader<R> {
                 u64::from(!self.options.is_exact && guard::behind(cells.column.kind, field.text).is_some());
         }
         let cleared = (0..values.len()).filter(|place| values[*place].is_none()).collect();
-        Ok(Row { line: record.lines.0, values, cleared })
+        Ok(Row { line: record.first_line, values, cleared })
     }
 
     /// Checks a record of a file that may be a database's dump, unless the user has given `--quoting`. A dump has tabs
@@ -192,10 +193,10 @@ impl<R: Read> CsvReader<R> {
         if record.joins_records(self.header.fields.len()) {
             let problem = format!(
                 "a quote is ambiguous: it may open a value that goes on to line {}, or be a character",
-                record.lines.1
+                record.last_line
             );
             return Err(BadInput::new(problem, "decide with --quoting csv or --quoting none").at(
-                record.lines.0,
+                record.first_line,
                 None,
                 None,
             ));
@@ -247,13 +248,17 @@ impl<R: Read> CsvReader<R> {
         if !self.options.allows_short_rows && (count..names.len()).any(|index| self.name_at(index).is_some()) {
             let advice = "complete or remove the row; with --allow-short-rows, the missing values count as empty";
             let bad = BadInput::new("the row ends before this column", advice);
-            return Err(bad.at(record.lines.1, Some(count + 1), self.name_at(count)));
+            return Err(bad.at(record.last_line, Some(count + 1), self.name_at(count)));
         }
         // Concatenated files repeat their header.
         let is_header = || record.fields().zip(names).all(|(field, (name, _))| field.text.trim() == name);
         if self.cells.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
             let advice = if self.options.lacks_header { "leave out --no-header" } else { "remove the line" };
-            return Err(BadInput::new("the row has the names of the columns", advice).at(record.lines.0, None, None));
+            return Err(BadInput::new("the row has the names of the columns", advice).at(
+                record.first_line,
+                None,
+                None,
+            ));
         }
         Ok(())
     }

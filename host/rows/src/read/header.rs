@@ -58,7 +58,7 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Che
     if let Some(bad) = record.bad.take() {
         return Err(bad);
     }
-    check(&header, record.lines.0, columns)?;
+    check(&header, record.first_line, columns)?;
     Ok(header)
 }
 
@@ -92,7 +92,7 @@ fn read(record: &Record, mut header: Header, columns: &[Column], options: &Optio
     if !options.is_exact {
         header.dialect.line_end = record.end;
     }
-    Header { is_quoted: record.fields().all(|field| field.is_quoted), last_line: record.lines.1, ..header }
+    Header { is_quoted: record.fields().all(|field| field.is_quoted), last_line: record.last_line, ..header }
 }
 
 /// Makes up a header for a file without one, whose records have the table's columns in their order.
@@ -105,8 +105,8 @@ fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting:
     let fits = |dialect: &Dialect| {
         fields.len() > 1 && records(lines, *dialect).next().is_some_and(|first| first.fields().len() >= fields.len())
     };
-    let found = delimiters.iter().rev().map(dialect).find(fits);
-    let dialect = found.unwrap_or_else(|| dialect(delimiters.first().unwrap_or(&',')));
+    let fitting = delimiters.iter().rev().map(dialect).find(fits);
+    let dialect = fitting.unwrap_or_else(|| dialect(delimiters.first().unwrap_or(&',')));
     // A query's result has the generated columns too.
     let has_all = records(lines, dialect).next().is_some_and(|first| first.fields().len() == columns.len());
     let meaning = |(index, column): (usize, &Column)| {

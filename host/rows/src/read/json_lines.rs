@@ -61,6 +61,7 @@ impl<R: Read> JsonReader<R> {
         Ok(None)
     }
 
+    /// Parses the object in a line, matches its keys with the columns, and converts its values.
     fn row(&mut self, line: u64, text: &str) -> Checked<Row> {
         let members = json::object(text).map_err(|unexpected| not_json(text, unexpected).at(line, None, None))?;
         let mut given: Vec<Option<Json<'_>>> = self.columns.iter().map(|_| None).collect();

@@ -123,12 +123,12 @@ impl<R: Read> Lines<R> {
         let mut length = 0;
         let mut end = loop {
             let rest = &self.decoded[self.start + length..];
-            let found = rest
+            let line_end_at = rest
                 .iter()
                 .position(|byte| *byte == b'\n' || (*byte == b'\r' && !self.keeps_returns))
                 .unwrap_or(rest.len());
-            length += found;
-            match &rest[found..] {
+            length += line_end_at;
+            match &rest[line_end_at..] {
                 [b'\n', ..] => break "\n",
                 [b'\r', b'\n', ..] => break "\r\n",
                 [b'\r', _, ..] => break "\r",

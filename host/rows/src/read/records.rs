@@ -43,8 +43,10 @@ pub(super) struct Field<'a> {
 /// One line, or several if quotes enclose their ends.
 #[derive(Debug, Default)]
 pub(super) struct Record {
-    /// Its first and its last line.
-    pub lines: (u64, u64),
+    /// The number of its first line.
+    pub first_line: u64,
+    /// The number of its last line.
+    pub last_line: u64,
     /// The end of its last line.
     pub end: &'static str,
     /// Why it cannot be split, with the line and the place.
@@ -66,7 +68,7 @@ impl Record {
         mut next: impl FnMut() -> io::Result<Option<Line>>,
     ) -> io::Result<Option<Self>> {
         let Some(line) = next()? else { return Ok(None) };
-        let mut record = Self { lines: (line.number, line.number), ..Self::default() };
+        let mut record = Self { first_line: line.number, last_line: line.number, ..Self::default() };
         record.text.reserve(line.text.len());
         record.add(dialect, &line, line.text.trim_start_matches('\u{feff}'));
         while let Some(opening_line) = record.open.as_ref().map(|open| open.line) {
@@ -84,7 +86,7 @@ impl Record {
     /// Splits `rest`, the text of `line`, into fields. If the line ends within a field, that field stays open, and the
     /// next call continues it.
     fn add(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
-        self.lines.1 = line.number;
+        self.last_line = line.number;
         self.end = line.end;
         let tabs = || line.text.matches('\t').count();
         self.has_even_lines = (dialect.delimiter == '\t').then(|| match self.has_even_lines {
@@ -199,7 +201,7 @@ impl Record {
     /// Whether quotes join several lines, each of which has the tabs of a whole record with this many fields. The
     /// quotes may then be ordinary characters.
     pub(super) fn joins_records(&self, fields: usize) -> bool {
-        self.lines.0 < self.lines.1 && fields > 1 && self.has_even_lines == Some((fields - 1, true))
+        self.first_line < self.last_line && fields > 1 && self.has_even_lines == Some((fields - 1, true))
     }
 
     /// The memory that it takes, roughly.
