@@ -1,5 +1,5 @@
-//! The alarms of the chat: one for each message that will expire, and one for each reminder that is not due. The name is
-//! a prefix and the id of the message or reminder; the payload is the id of its chat or user.
+//! The alarms of the chat: one for each message that will expire, and one for each reminder that is not due. The name
+//! is a prefix and the id of the message or reminder; the payload is the id of its chat or user.
 
 use telegraft_guest::{Command, Failure, Uuid, params};
 
@@ -9,8 +9,8 @@ pub const REMIND: &str = "remind/";
 /// Maximum number of alarms that one entry can change.
 const CANCELED_MAX: u32 = 10_000;
 
-pub fn set(cx: &Command<'_>, prefix: &str, id: &Uuid, within: &Uuid, at_us: u64) {
-    cx.set_alarm(&format!("{prefix}{id}"), at_us, within.as_bytes());
+pub fn set(cx: &Command<'_>, prefix: &str, id: &Uuid, owner_id: &Uuid, at_us: u64) {
+    cx.set_alarm(&format!("{prefix}{id}"), at_us, owner_id.as_bytes());
 }
 
 pub fn cancel(cx: &Command<'_>, prefix: &str, id: &Uuid) {

@@ -1,5 +1,5 @@
-//! The subscription. Each chat and each user has a key, which is its id. A user's key follows those of the user's chats,
-//! so a message is one event, however many members get it.
+//! The subscription. Each chat and each user has a key, which is its id. A user's key follows those of the user's
+//! chats, so a message is one event, however many members get it.
 
 use telegraft_guest::{Command, Failure, Query, Selection, Uuid, params, parse_id};
 
@@ -26,12 +26,12 @@ pub fn tell_user(cx: &Command<'_>, user: &Uuid, what: What) {
     ChatService::SUBSCRIBE.emit(cx, &user.to_string(), &ChatEvent { what: Some(what), ..Default::default() });
 }
 
-/// Must be called exactly when a row of `members` is inserted.
+/// Adds a chat's events to a user's subscriptions. Must be called exactly when a row of `members` is inserted.
 pub fn follow(cx: &Command<'_>, user: &Uuid, chat: &Uuid) {
     ChatService::SUBSCRIBE.follow(cx, &user.to_string(), &chat.to_string());
 }
 
-/// Must be called exactly when a row of `members` is deleted.
+/// Removes a chat's events from a user's subscriptions. Must be called exactly when a row of `members` is deleted.
 pub fn unfollow(cx: &Command<'_>, user: &Uuid, chat: &Uuid) {
     ChatService::SUBSCRIBE.unfollow(cx, &user.to_string(), &chat.to_string());
 }

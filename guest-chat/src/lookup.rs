@@ -42,7 +42,7 @@ pub const PUBLIC_CHATS: &str =
 
 telegraft_guest::row! {
     /// A row of [`MY_CHATS`], [`ALL_CHATS`] and [`PUBLIC_CHATS`].
-    struct Listed {
+    struct ChatRow {
         chat: Uuid,
         title: String,
         role: i32,
@@ -54,8 +54,8 @@ telegraft_guest::row! {
     }
 }
 
-impl From<Listed> for ChatInfo {
-    fn from(row: Listed) -> Self {
+impl From<ChatRow> for ChatInfo {
+    fn from(row: ChatRow) -> Self {
         let rules = Rules {
             rate_messages: row.rate_messages.unwrap_or_default(),
             rate_window_us: row.rate_window_us.unwrap_or_default(),
@@ -117,8 +117,9 @@ fn read_cursor(page: &Page, token: &str) -> Result<Uuid, Failure> {
     page.cursor(token)?.map_or(Ok(Uuid::max()), |cursor| Uuid::from_slice(&cursor).map_err(|_| Page::foreign_token()))
 }
 
-/// Makes a page of at most `limit` chats with these words in their titles, from the first `searched` rows.
-fn list(rows: Vec<Listed>, searched: usize, limit: usize, page: &Page, mut words: Option<Words>) -> ChatList {
+/// Makes a page of at most `limit` chats with these words in their titles, from the first `searched` rows. If a row is
+/// left over, the page gets a token that continues after the last row that was examined, whether or not it matched.
+fn list(rows: Vec<ChatRow>, searched: usize, limit: usize, page: &Page, mut words: Option<Words>) -> ChatList {
     let mut list = ChatList::default();
     let mut last = Uuid::max();
     for (number, row) in rows.into_iter().enumerate() {

@@ -16,6 +16,7 @@ pub struct Member {
     pub chat: Uuid,
     pub role: Role,
     name: String,
+    /// The time of the last message that the member has marked as read; 0 if there is none.
     pub read_us: u64,
 }
 
@@ -24,8 +25,8 @@ impl Member {
     ///
     /// # Errors
     ///
-    /// INVALID_ARGUMENT for a bad id, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the caller may not act
-    /// as the user, or the user is not in the chat.
+    /// INVALID_ARGUMENT for a bad id, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the caller may not
+    /// act as the user, or the user is not in the chat.
     pub fn acting(cx: &Query<'_>, user_id: &str, chat_id: &str) -> Result<Self, Failure> {
         let user = parse_id("user_id", user_id)?;
         let chat = parse_id("chat_id", chat_id)?;
@@ -73,7 +74,8 @@ impl Member {
         Ok(())
     }
 
-    /// The member's own subscription gets the event too, as its last one of this chat.
+    /// Removes the member from the chat. The event is emitted before the `unfollow`, so that the member's own
+    /// subscription gets it too, as its last event of this chat.
     fn remove(mut self, cx: &Command<'_>) -> Result<(), Failure> {
         for sql in [
             "DELETE FROM members WHERE chat = ?1 AND user = ?2",
@@ -89,6 +91,7 @@ impl Member {
     }
 }
 
+/// Stores a member's role. Ordinary members have no row in `roles`.
 fn store_role(cx: &Command<'_>, user: &Uuid, chat: &Uuid, role: Role) -> Result<(), Failure> {
     if role == Role::Member {
         cx.execute("DELETE FROM roles WHERE chat = ?1 AND user = ?2", params![chat, user])?;
@@ -156,6 +159,7 @@ pub fn set_role(cx: &Command<'_>, request: SetRoleRequest) -> Result<Done, Failu
     if role == Role::Unspecified {
         return Err(Failure::invalid_argument("role must be ROLE_MEMBER, ROLE_MODERATOR or ROLE_OWNER"));
     }
+    // An administrator may set roles without acting as a user.
     if request.user_id.is_empty() {
         cx.require_role("admin")?;
     } else {
@@ -170,6 +174,7 @@ pub fn set_role(cx: &Command<'_>, request: SetRoleRequest) -> Result<Done, Failu
     if member.role == Role::Owner {
         return Err(needs_owner());
     }
+    // A chat has one owner, so the previous owner becomes a moderator.
     if role == Role::Owner
         && let Some(owner) = cx.query_value("SELECT user FROM roles WHERE chat = ?1 AND role = 3", params![chat])?
         && let Some(mut owner) = Member::find(cx, &owner, &chat)?
@@ -202,6 +207,7 @@ pub fn remove_member(cx: &Command<'_>, request: RemoveMemberRequest) -> Result<D
         "DELETE FROM bans WHERE chat = ?1 AND user = ?2"
     };
     let has_changed_ban = cx.execute(sql, params![acting.chat, user])? > 0;
+    // The failure rolls back the deletion of the ban.
     if has_changed_ban && !request.ban {
         acting.require(Role::Owner, "only the owner can lift a ban")?;
     }

@@ -69,14 +69,18 @@ impl Stored {
     }
 }
 
-/// The time of the entry that has created an id, which has it in milliseconds and in 4,096ths of one, rounded down.
+/// The time in microseconds of the entry that has created an id. The id has whole milliseconds and 4,096ths of one,
+/// which were rounded down, so rounding up here gives the exact microsecond.
 fn time_of(id: &Uuid) -> u64 {
     let (head, _) = id.as_u64_pair();
     (head >> 16) * 1_000 + ((head & 0xfff) * 1_000).div_ceil(4_096)
 }
 
-/// Usually one statement checks the caller, the membership, and that no rule applies, and writes. It returns no row:
-/// SQLite would open a temporary table for that.
+/// Stores a message, and emits it to the chat.
+///
+/// In the common case, one statement checks the caller, the membership and that the chat has no rules, and inserts the
+/// message. It has no RETURNING, for which SQLite would open a temporary table. If it inserts nothing,
+/// [`send_by_rules`] takes the slow path.
 pub fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<SendMessageReply, Failure> {
     let sender = parse_id("user_id", &request.user_id)?;
     let chat = parse_id("chat_id", &request.chat_id)?;

@@ -18,7 +18,8 @@ use crate::{
 pub const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows per SQL query, so that no single result exceeds a megabyte.
 const ROWS_PER_QUERY: usize = 200;
-/// Maximum number of messages that one page of a search reads. It needs no text index, so this bounds the cost of a page.
+/// Maximum number of messages that one page of a search reads. It needs no text index, so this bounds the cost of a
+/// page.
 pub const SEARCHED_PER_PAGE: usize = 1_000;
 
 /// Finds the keys of the first ?4 messages of all the user's chats, and then reads only these messages. SQLite leaves a
@@ -50,6 +51,18 @@ pub const NEWEST_OF_CHAT: &str = "SELECT m.id, m.chat, m.sender, users.name, m.c
      coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM messages AS m \
      CROSS JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
      WHERE m.chat = ?1 AND (m.time_us, m.entry) < (?2, ?3) ORDER BY m.time_us DESC, m.entry DESC LIMIT ?4";
+
+/// The place of a message in the order of a listing.
+#[derive(Clone, Copy)]
+struct Position {
+    time_us: u64,
+    entry: u64,
+}
+
+impl Position {
+    /// The position after all messages.
+    const END: Self = Self { time_us: u64::MAX, entry: u64::MAX };
+}
 
 telegraft_guest::row! {
     /// A row of [`OLDEST_OF_MY_CHATS`], [`NEWEST_OF_MY_CHATS`] and [`NEWEST_OF_CHAT`].
@@ -98,7 +111,7 @@ pub fn get_messages(cx: &Query<'_>, request: GetMessagesRequest) -> Result<GetMe
     let page = Page::new(&[b"chat.v1.Chat/GetMessages", user.as_bytes(), &request.after_us.to_be_bytes()]);
     // Begin after all messages of the microsecond `after_us`, or after the last message of the previous page.
     let after = match page.cursor(&request.page_token)? {
-        None => (request.after_us, u64::MAX),
+        None => Position { time_us: request.after_us, entry: u64::MAX },
         Some(cursor) => read_position(&cursor)?,
     };
     require_self(cx, &user)?;
@@ -109,25 +122,26 @@ pub fn get_messages(cx: &Query<'_>, request: GetMessagesRequest) -> Result<GetMe
 ///
 /// # Errors
 ///
-/// INVALID_ARGUMENT for a bad id, limit or token, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the user is
-/// not a member.
+/// INVALID_ARGUMENT for a bad id, limit or token, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the user
+/// is not a member.
 pub fn get_chat_messages(cx: &Query<'_>, request: GetChatMessagesRequest) -> Result<GetMessagesReply, Failure> {
     let limit = page_limit(request.limit)?;
     let Member { chat, .. } = Member::acting(cx, &request.user_id, &request.chat_id)?;
     let page = Page::new(&[b"chat.v1.Chat/GetChatMessages", chat.as_bytes()]);
     let before = match page.cursor(&request.page_token)? {
-        None => (u64::MAX, u64::MAX),
+        None => Position::END,
         Some(cursor) => read_position(&cursor)?,
     };
     list_messages(cx, NEWEST_OF_CHAT, &chat, before, limit, &page)
 }
 
-/// Reads one page of the messages that `sql` finds for a user or a chat (`of`), and that come after `after` in its order.
+/// Reads one page of the messages that `sql` finds for a user or a chat, and that come after `after` in the order of
+/// `sql`.
 fn list_messages(
     cx: &Query<'_>,
     sql: &str,
-    of: &Uuid,
-    mut after: (u64, u64),
+    user_or_chat: &Uuid,
+    mut after: Position,
     limit: usize,
     page: &Page,
 ) -> Result<GetMessagesReply, Failure> {
@@ -136,14 +150,15 @@ fn list_messages(
     loop {
         // One more row than the page needs shows whether there is a next page.
         let wanted = (limit + 1 - messages.len()).min(ROWS_PER_QUERY);
-        let rows: Vec<Message> = cx.query_as(sql, params![of, stored(after.0), stored(after.1), wanted])?;
+        let rows: Vec<Message> =
+            cx.query_as(sql, params![user_or_chat, stored(after.time_us), stored(after.entry), wanted])?;
         let exhausted = rows.len() < wanted;
         for row in rows {
             if messages.len() == limit || bytes >= PAGE_BYTES {
                 return Ok(GetMessagesReply { messages, next_page_token: page.token(&write_position(after)) });
             }
             bytes += row.content.len();
-            after = (row.time_us, row.entry);
+            after = Position { time_us: row.time_us, entry: row.entry };
             messages.push(ChatMessage::from(row));
         }
         if exhausted {
@@ -166,7 +181,7 @@ pub fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result
     let page = Page::new(&[b"chat.v1.Chat/SearchMessages", user.as_bytes(), request.words.as_bytes()]);
     // Continue before the last message that the previous page has read.
     let mut before = match page.cursor(&request.page_token)? {
-        None => (u64::MAX, u64::MAX),
+        None => Position::END,
         Some(cursor) => read_position(&cursor)?,
     };
     require_self(cx, &user)?;
@@ -174,15 +189,17 @@ pub fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result
     let mut messages = Vec::new();
     let mut bytes = 0;
     for _ in 0..SEARCHED_PER_PAGE / ROWS_PER_QUERY {
-        let rows: Vec<Message> =
-            cx.query_as(NEWEST_OF_MY_CHATS, params![user, stored(before.0), stored(before.1), ROWS_PER_QUERY])?;
+        let rows: Vec<Message> = cx.query_as(
+            NEWEST_OF_MY_CHATS,
+            params![user, stored(before.time_us), stored(before.entry), ROWS_PER_QUERY],
+        )?;
         let exhausted = rows.len() < ROWS_PER_QUERY;
         for row in rows {
             if messages.len() == limit || bytes >= PAGE_BYTES {
                 return Ok(SearchMessagesReply { messages, next_page_token: page.token(&write_position(before)) });
             }
             bytes += row.content.len();
-            before = (row.time_us, row.entry);
+            before = Position { time_us: row.time_us, entry: row.entry };
             if words.are_in(&row.content) {
                 messages.push(ChatMessage::from(row));
             }
@@ -231,11 +248,11 @@ fn stored(bound: u64) -> i64 {
 }
 
 /// Encodes a position in a listing: time and entry, eight bytes each, most significant first.
-fn write_position((time_us, entry): (u64, u64)) -> [u8; 16] {
-    ((u128::from(time_us) << 64) | u128::from(entry)).to_be_bytes()
+fn write_position(position: Position) -> [u8; 16] {
+    ((u128::from(position.time_us) << 64) | u128::from(position.entry)).to_be_bytes()
 }
 
-fn read_position(cursor: &[u8]) -> Result<(u64, u64), Failure> {
+fn read_position(cursor: &[u8]) -> Result<Position, Failure> {
     let bits = u128::from_be_bytes(cursor.try_into().map_err(|_| Page::foreign_token())?);
-    Ok(((bits >> 64) as u64, bits as u64))
+    Ok(Position { time_us: (bits >> 64) as u64, entry: bits as u64 })
 }

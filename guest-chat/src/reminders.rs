@@ -62,6 +62,8 @@ pub fn remind(cx: &Command<'_>, user: &Uuid, id: &Uuid) -> Result<(), Failure> {
     Ok(())
 }
 
-fn reminder((id, content, at_us, is_due): (Uuid, String, u64, bool)) -> Reminder {
+/// Converts a row with the columns `id`, `content`, `at_us` and `is_due`.
+fn reminder(row: (Uuid, String, u64, bool)) -> Reminder {
+    let (id, content, at_us, is_due) = row;
     Reminder { reminder_id: id.to_string(), content, at_us, is_due }
 }

@@ -12,24 +12,25 @@ pub const MIGRATIONS: &[Migration] = &[
         // Names are compared byte by byte.
         "CREATE TABLE users (id BLOB NOT NULL PRIMARY KEY, name TEXT NOT NULL UNIQUE) WITHOUT ROWID",
         "CREATE TABLE chats (id BLOB NOT NULL PRIMARY KEY, title TEXT NOT NULL) WITHOUT ROWID",
-        // The user comes first in the key: every new message needs "is this user in this chat", and every read of messages
-        // needs "which chats is this user in". A name never changes; with its copy in this table, the index below lists a
-        // chat's members by name without a sort.
+        // The user comes first in the key: every new message needs "is this user in this chat", and every read of
+        // messages needs "which chats is this user in". A name never changes; with its copy in this table, the index
+        // below lists a chat's members by name without a sort.
         "CREATE TABLE members (user BLOB NOT NULL, chat BLOB NOT NULL, name TEXT NOT NULL, PRIMARY KEY (user, chat)) \
      WITHOUT ROWID",
         "CREATE UNIQUE INDEX members_by_name ON members (chat, name)",
-        // `entry` is the log index of the entry that wrote the message. Time never decreases from one entry to the next, so
-        // (time_us, entry) is the order in which messages were written, even within one microsecond. The id cannot replace
-        // it, because ids of one microsecond are in random order, and a later message could sort before a page that was
-        // already read. The id has no index: it contains the time, by which `messages.rs` finds the message.
+        // `entry` is the log index of the entry that wrote the message. Time never decreases from one entry to the
+        // next, so (time_us, entry) is the order in which messages were written, even within one microsecond. The id
+        // cannot replace it, because ids of one microsecond are in random order, and a later message could sort before
+        // a page that was already read. The id has no index: it contains the time, by which `messages.rs` finds the
+        // message.
         "CREATE TABLE messages (chat BLOB NOT NULL, time_us INTEGER NOT NULL, entry INTEGER NOT NULL, id BLOB NOT NULL, \
      sender BLOB NOT NULL, content TEXT NOT NULL, PRIMARY KEY (chat, time_us, entry)) WITHOUT ROWID",
     ]),
     // This table has a row while users act only as themselves; see `mode.rs`.
     Migration::new(&["CREATE TABLE self_only (enabled INTEGER NOT NULL PRIMARY KEY) WITHOUT ROWID"])
         .down(&["DROP TABLE self_only"]),
-    // These tables have rows only for what is not the default. The older tables stay as they are, so neither direction of
-    // this migration reads a message, however many there are.
+    // These tables have rows only for what is not the default. The older tables stay as they are, so neither direction
+    // of this migration reads a message, however many there are.
     Migration::new(&[
         // For messages that were edited or will expire; 0 means never.
         "CREATE TABLE details (id BLOB NOT NULL PRIMARY KEY, edited_us INTEGER NOT NULL, expires_us INTEGER NOT NULL) \
@@ -64,8 +65,8 @@ pub const MIGRATIONS: &[Migration] = &[
     Migration::new(&[]).then(store_messages_in_log_order).down(&[]),
 ];
 
-/// Gives `messages` a rowid, so that new rows go to the table's end, and only their keys are sorted by chat. A commit then
-/// writes about one page for each active chat, instead of several.
+/// Gives `messages` a rowid, so that new rows go to the table's end, and only their keys are sorted by chat. A commit
+/// then writes about one page for each active chat, instead of several.
 ///
 /// A table that has messages keeps its layout: copying all of them could exceed the limits of one call.
 fn store_messages_in_log_order(cx: &Command<'_>) -> Result<(), Failure> {

@@ -14,8 +14,10 @@ pub const ALARM: &str = "index";
 const STEP_MESSAGES: u32 = 128;
 /// Maximum bytes of a search, in UTF-8.
 const TEXT_BYTES_MAX: usize = 256;
-/// The usual and the highest number of messages in a reply.
-const LIMITS: (u32, u32) = (20, 100);
+/// Number of messages in a reply if the request has no limit.
+const LIMIT_DEFAULT: u32 = 20;
+/// Maximum limit of a request.
+const LIMIT_MAX: u32 = 100;
 
 const BEST_OF_MY_CHATS: &str = "SELECT chat, time_us, entry FROM text_search(messages_text, ?2, ?3) \
     WHERE chat IN (SELECT chat FROM members WHERE user = ?1) ORDER BY rank DESC, entry DESC LIMIT ?4";
@@ -25,6 +27,7 @@ const MESSAGE: &str = "SELECT m.id, m.chat, m.sender, users.name, m.content, m.t
     FROM messages AS m CROSS JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
     WHERE m.chat = ?1 AND m.time_us = ?2 AND m.entry = ?3";
 
+/// Whether the text index exists. A module cannot read the schema, so this tries a query of the index's view.
 fn is_indexed(cx: &Query<'_>) -> Result<bool, Failure> {
     match cx.query_rows("SELECT 1 FROM messages_text LIMIT 0", params![]) {
         Err(StoreError::Invalid(_)) => Ok(false),
@@ -46,6 +49,7 @@ pub fn set(cx: &Command<'_>, indexed: bool) -> Result<bool, Failure> {
     Ok(changed)
 }
 
+/// Drops the text index if it exists, and stops adding older messages to it.
 pub fn remove(cx: &Command<'_>) -> Result<(), Failure> {
     if is_indexed(cx)? {
         cx.cancel_alarm(ALARM);
@@ -54,22 +58,28 @@ pub fn remove(cx: &Command<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds the next older messages to the index. After a failure it takes fewer, since they may have exceeded a limit.
+/// Handles [`ALARM`]: adds the next batch of the messages that existed before the index, and sets the alarm again. Each
+/// failed attempt cuts the batch to a quarter, because the batch may have exceeded a limit of the call.
+///
+/// The alarm's payload is the key of the last indexed message: the chat (16 bytes), the time and the entry (8 each).
 pub fn step(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
-    let ([chat, place], _) = alarm.payload.as_chunks() else { return Ok(()) };
+    let ([chat, position], _) = alarm.payload.as_chunks() else { return Ok(()) };
     let chat = Uuid::from_bytes(*chat);
-    let place = u128::from_be_bytes(*place);
-    let time_us = (place >> 64) as u64;
-    let entry = place as u64;
+    let position = u128::from_be_bytes(*position);
+    let time_us = (position >> 64) as u64;
+    let entry = position as u64;
     let rows = (STEP_MESSAGES >> (2 * alarm.failures.min(4))).max(1);
     let next = "SELECT chat, time_us, entry FROM messages WHERE (chat, time_us, entry) > (?1, ?2, ?3) ORDER BY 1, 2, 3 LIMIT ?4";
-    let Some(last) = cx.query_as::<(Uuid, u64, u64)>(next, params![chat, time_us, entry, rows])?.pop() else {
+    let Some((last_chat, last_time_us, last_entry)) =
+        cx.query_as::<(Uuid, u64, u64)>(next, params![chat, time_us, entry, rows])?.pop()
+    else {
         return Ok(());
     };
     let add = "UPDATE messages_text SET in_index = 1 \
                WHERE (chat, time_us, entry) > (?1, ?2, ?3) AND (chat, time_us, entry) <= (?4, ?5, ?6) AND NOT in_index";
-    cx.execute(add, params![chat, time_us, entry, last.0, last.1, last.2])?;
-    cx.set_alarm(ALARM, cx.now_us(), &[&last.0.as_bytes()[..], &last.1.to_be_bytes(), &last.2.to_be_bytes()].concat());
+    cx.execute(add, params![chat, time_us, entry, last_chat, last_time_us, last_entry])?;
+    let last_key = [&last_chat.as_bytes()[..], &last_time_us.to_be_bytes(), &last_entry.to_be_bytes()].concat();
+    cx.set_alarm(ALARM, cx.now_us(), &last_key);
     Ok(())
 }
 
@@ -77,16 +87,17 @@ pub fn step(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
 ///
 /// # Errors
 ///
-/// INVALID_ARGUMENT for a bad id or limit, or a long text; NOT_FOUND for an unknown user; FAILED_PRECONDITION without the index.
+/// INVALID_ARGUMENT for a bad id or limit, or a long text; NOT_FOUND for an unknown user; FAILED_PRECONDITION without
+/// the index.
 pub fn find_messages(cx: &Query<'_>, request: FindMessagesRequest) -> Result<FindMessagesReply, Failure> {
     let user = parse_id("user_id", &request.user_id)?;
     let text = request.text;
     if text.len() > TEXT_BYTES_MAX {
         return Err(Failure::invalid_argument(format!("text has {} bytes: it may have {TEXT_BYTES_MAX}", text.len())));
     }
-    let limit = if request.limit == 0 { LIMITS.0 } else { request.limit };
-    if limit > LIMITS.1 {
-        return Err(Failure::invalid_argument(format!("limit is {limit}: it may be 1 to {}", LIMITS.1)));
+    let limit = if request.limit == 0 { LIMIT_DEFAULT } else { request.limit };
+    if limit > LIMIT_MAX {
+        return Err(Failure::invalid_argument(format!("limit is {limit}: it may be 1 to {LIMIT_MAX}")));
     }
     require_self(cx, &user)?;
     if !is_indexed(cx)? {

@@ -1,8 +1,8 @@
-//! The bank module: `bank.v1.Bank` as a replicated state machine. `telegraft bench postgres` compares its deposit with a
-//! stored function.
+//! The bank module: `bank.v1.Bank` as a replicated state machine. `telegraft bench postgres` compares its deposit with
+//! a stored function.
 //!
-//! A deposit changes four tables, and has no `BEGIN`, no lock and no retry: a machine applies one write at a time, and undoes
-//! all changes of a write that fails.
+//! A deposit changes four tables, and has no `BEGIN`, no lock and no retry: a machine applies one write at a time, and
+//! undoes all changes of a write that fails.
 
 #![deny(unsafe_code)]
 

@@ -31,8 +31,8 @@ impl proto::Beacon for Beacon {
     fn run(cx: &Command<'_>, script: Script) -> Result<Done, Failure> {
         for step in script.steps {
             let Some(action) = step.action else { continue };
-            for time in 0..=step.repeats {
-                carry_out(cx, &action, (step.repeats > 0).then_some(time))?;
+            for repetition in 0..=step.repeats {
+                carry_out(cx, &action, (step.repeats > 0).then_some(repetition))?;
             }
         }
         Ok(Done { index: cx.index(), time_us: cx.now_us() })
@@ -79,9 +79,9 @@ fn check_key(cx: &Query<'_>, key: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Carries out one step. `time` is the number of its repetition, if it has any.
-fn carry_out(cx: &Command<'_>, action: &Action, time: Option<u32>) -> Result<(), Failure> {
-    let numbered = |name: &str| time.map_or_else(|| name.to_owned(), |time| format!("{name}{time}"));
+/// Carries out one step. `repetition` is the number of its repetition, if it has any.
+fn carry_out(cx: &Command<'_>, action: &Action, repetition: Option<u32>) -> Result<(), Failure> {
+    let numbered = |name: &str| repetition.map_or_else(|| name.to_owned(), |repetition| format!("{name}{repetition}"));
     match action {
         Action::Emit(emit) => cx.emit(&emit.topic, &emit.payload),
         Action::Send(send) => {
@@ -119,6 +119,7 @@ fn carry_out(cx: &Command<'_>, action: &Action, time: Option<u32>) -> Result<(),
     Ok(())
 }
 
+/// Handles an alarm: records it, emits it, and runs the script in its payload.
 fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
     cx.execute(
         "INSERT INTO fired VALUES (?1, ?2, ?3, ?4, ?5)",

@@ -28,7 +28,8 @@ pub const BEACON: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/beacon.wasm"
 /// `telegraft:machine/state-machine`.
 pub const TELLER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/teller.wasm"));
 
-/// The module whose read returns its request (`echo.v1.Echo`), a component for the world `telegraft:machine/state-machine`.
+/// The module whose read returns its request (`echo.v1.Echo`), a component for the world
+/// `telegraft:machine/state-machine`.
 pub const ECHO: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/echo.wasm"));
 
 /// The chat module as it was built for version 0.1 of the contract; see `contract-0.1/README.md`.

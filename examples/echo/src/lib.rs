@@ -1,4 +1,5 @@
-//! A module whose only method returns its request, without SQL. `telegraft bench etcd` measures it as the floor under reads.
+//! A module whose only method returns its request, without SQL. `telegraft bench etcd` measures it as the floor under
+//! reads.
 
 #![deny(unsafe_code)]
 

@@ -119,10 +119,12 @@ fn beyond(prefix: &[u8]) -> Vec<u8> {
     beyond
 }
 
+/// The value and the version of a key; `None` if the key does not exist.
 fn read(cx: &Query<'_>, key: &str) -> Result<Option<(Vec<u8>, u64)>, Failure> {
     cx.query_optional("SELECT value, version FROM pairs WHERE key = ?1", params![key.as_bytes()])
 }
 
+/// Sets the value of a key, and increments its version.
 fn write(cx: &Command<'_>, key: &str, value: &[u8]) -> Result<PutReply, Failure> {
     cx.execute(
         "INSERT INTO pairs (key, version, value) VALUES (?1, 1, ?2) \

@@ -1,7 +1,8 @@
-//! The module for tests of calls and settings: `teller.v1.Teller`, which moves money between machines, and records what it sees.
+//! The module for tests of calls and settings: `teller.v1.Teller`, which moves money between machines, and records what
+//! it sees.
 //!
-//! Two settings give it a bug that tests must find. With `bug.refund`, it refunds a failed transfer that may have been applied. With
-//! `bug.repeat_url`, it follows a failed request with a new one of that URL, which has another key.
+//! Two settings give it a bug that tests must find. With `bug.refund`, it refunds a failed transfer that may have been
+//! applied. With `bug.repeat_url`, it follows a failed request with a new one of that URL, which has another key.
 
 #![deny(unsafe_code)]
 
@@ -148,8 +149,9 @@ impl proto::Teller for Teller {
 
     fn bounce(cx: &Command<'_>, mut request: BounceRequest) -> Result<Done, Failure> {
         cx.execute("UPDATE totals SET bounces = bounces + 1", params![])?;
-        let goes_on = (request.endless || request.count > 0) && !switches(cx)?.stop_bounces;
-        let Some(next) = request.machines.first().cloned().filter(|_| goes_on) else {
+        let should_continue = (request.endless || request.count > 0) && !switches(cx)?.stop_bounces;
+        let next = if should_continue { request.machines.first().cloned() } else { None };
+        let Some(next) = next else {
             return Ok(Done { index: cx.index(), first_call: 0 });
         };
         request.machines.rotate_left(1);
@@ -202,7 +204,8 @@ impl proto::Teller for Teller {
     }
 }
 
-/// Makes a call, and `repeats` more. If they have an amount, their results are awaited, and they get tickets with numbers.
+/// Runs `call` once, and `repeats` more times. With an `amount`, each call gets a numbered ticket, and is recorded in
+/// the table `awaited` until its result arrives. Without one, the calls get empty tickets.
 fn repeat(
     cx: &Command<'_>,
     repeats: u32,
@@ -222,6 +225,7 @@ fn repeat(
     Ok(Done { index: cx.index(), first_call: amount.map_or(0, |_| first) })
 }
 
+/// Handles the result of a transfer. The amount is refunded only if the credit has certainly not been applied.
 fn credited(cx: &Command<'_>, ticket: Ticket, result: Result<CreditReply, CallError>) -> Result<(), Failure> {
     match &result {
         Ok(_) => {}
@@ -274,6 +278,7 @@ fn add(cx: &Command<'_>, amount: i64) -> Result<i64, Failure> {
     Ok(balance)
 }
 
+/// Records an amount whose transfer may or may not have been applied. The injected bug `bug.refund` refunds it instead.
 fn doubt(cx: &Command<'_>, amount: i64) -> Result<(), Failure> {
     if cx.setting("bug.refund").is_some() {
         return add(cx, amount).map(drop);

@@ -5,8 +5,8 @@ use telegraft_guest::{TestMachine, params};
 use super::live::Older;
 use crate::{Chat, lookup, messages, queries};
 
-/// A machine of each layout, with the names that plans have for the key of its messages: if a statement reads only the key,
-/// and if it reads the row.
+/// A machine of each layout, with the names that plans have for the key of its messages: if a statement reads only the
+/// key, and if it reads the row.
 fn layouts() -> [(TestMachine<Chat>, [&'static str; 2]); 2] {
     let mut older = TestMachine::<Older<3>>::new();
     older.command(|cx| Ok(cx.execute("INSERT INTO messages VALUES (x'', 1, 1, x'', x'', '')", params![])?)).unwrap();

@@ -1,8 +1,9 @@
-//! Backfills: work on all rows of a table that a migration leaves to later entries. Owns their order, their progress, and the
-//! size of their steps; `cursor` owns which rows a step gets.
+//! Backfills: work on all rows of a table that a migration leaves to later entries. Owns their order, their progress,
+//! and the size of their steps; `cursor` owns which rows a step gets.
 //!
-//! While any is unfinished, the table `telegraft_backfills` has a row for each backfill of the newest migration, and the alarm
-//! `telegraft/backfill` is set. `telegraft machine backfills` reads both. The libraries for the other languages use the same.
+//! While any is unfinished, the table `telegraft_backfills` has a row for each backfill of the newest migration, and
+//! the alarm `telegraft/backfill` is set. `telegraft machine backfills` reads both. The libraries for the other
+//! languages use the same.
 
 mod cursor;
 #[cfg(test)]
@@ -18,7 +19,7 @@ const ALARM: &str = "telegraft/backfill";
 /// Default numbers of rows in a step. Either takes a few milliseconds.
 const UPDATE_ROWS: u32 = 1_000;
 const FUNCTION_ROWS: u32 = 100;
-/// Before the work begins, steps count the rows. They take this many times as many.
+/// Before the work begins, the rows are counted. A counting step covers this many times the rows of a working step.
 const COUNT_FACTOR: u32 = 10;
 
 /// `phase` is 'waiting', 'counting', 'running' or 'done'. `step_rows` is the size of the next step.
@@ -27,7 +28,8 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS telegraft_backfills (position I
 const UNFINISHED: &str =
     "SELECT name, phase, step_rows FROM telegraft_backfills WHERE phase <> 'done' ORDER BY position";
 
-/// Work on every row that a table has, in small steps between clients' writes. A [`Migration`](crate::Migration) starts it.
+/// Work on every row that a table has, in small steps between clients' writes. A [`Migration`](crate::Migration) starts
+/// it.
 ///
 /// ```
 /// use telegraft_guest::{Backfill, Migration};
@@ -40,8 +42,8 @@ const UNFINISHED: &str =
 /// ];
 /// ```
 ///
-/// The module's own writes must keep the rows right that they insert or change, and the work must be right for these rows too:
-/// it may or may not reach them.
+/// The module's own writes must keep the rows right that they insert or change, and the work must be right for these
+/// rows too: it may or may not reach them.
 #[derive(Clone, Copy)]
 pub struct Backfill {
     name: &'static str,
@@ -99,6 +101,7 @@ impl Backfill {
         Cursor::new(command, self.table, self.key)
     }
 
+    /// Does the backfill's work on the rows that the SQL condition `batch` selects.
     fn work(&self, command: &Command<'_>, batch: &str) -> Result<(), Failure> {
         match self.work {
             Work::Update(set) => {
@@ -114,7 +117,8 @@ impl Backfill {
         Ok(())
     }
 
-    /// Counts the next rows. After the last ones, the work begins with the first.
+    /// Adds the next batch to the total number of rows. After the last batch, it rewinds the cursor and starts the
+    /// work.
     fn count(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
         let cursor = self.cursor(command);
         let sql = "UPDATE telegraft_backfills SET rows_total = rows_total + ?2, step_rows = ?3 WHERE name = ?1";
@@ -123,12 +127,13 @@ impl Backfill {
         if cursor.advance()? { Ok(()) } else { cursor.rewind().and_then(|()| self.enter(command, "running")) }
     }
 
-    /// The size of the step after one of `rows`. One that failures have made small grows slowly, because each costs a pause.
+    /// The size of the step that follows a successful step of `rows`. After failures have shrunk the steps, they grow
+    /// back by only a sixteenth at a time, because each new failure would delay the alarm.
     fn grown(&self, rows: u32) -> u32 {
         rows.saturating_add(rows / 16 + 1).min(self.step_rows)
     }
 
-    /// Handles the next rows.
+    /// Does the work on the next `rows` rows, records the progress, and marks the backfill as done after its last row.
     fn step(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
         let cursor = self.cursor(command);
         let handled = cursor.select(rows)?;
@@ -161,8 +166,8 @@ fn unfinished(query: &Query<'_>) -> Result<Vec<Progress>, Failure> {
     Ok(all)
 }
 
-/// The backfills of one migration. Its functions are pointers, so that a module without backfills has none of this code, and
-/// does not import alarms.
+/// The backfills of one migration. Its functions are pointers, so that a module without backfills has none of this
+/// code, and does not import alarms.
 #[derive(Clone, Copy)]
 pub(crate) struct Backfills {
     all: &'static [Backfill],
@@ -185,6 +190,8 @@ impl Backfills {
         self.all.iter().map(|backfill| backfill.name)
     }
 
+    /// Registers all backfills as waiting, and sets the alarm for the first step. Fails if the store has an unfinished
+    /// backfill that is not among them, because its progress would be lost.
     fn start_all(&self, command: &Command<'_>) -> Result<(), Failure> {
         for progress in unfinished(command)? {
             self.named(&progress.name)?;
@@ -192,7 +199,8 @@ impl Backfills {
         command.execute(CREATE, params![])?;
         command.execute("DELETE FROM telegraft_backfills", params![])?;
         for (position, backfill) in self.all.iter().enumerate() {
-            // So a mistake in the SQL refuses the activation, and shows in every test.
+            // Run the work on no rows, so that a mistake in its SQL fails the activation and every test, instead of
+            // a later alarm.
             backfill.work(command, &backfill.cursor(command).no_rows())?;
             let sql = "INSERT INTO telegraft_backfills VALUES (?1, ?2, 'waiting', 0, 0, ?3)";
             command.execute(sql, params![position, backfill.name, backfill.step_rows])?;
@@ -200,11 +208,14 @@ impl Backfills {
         self.schedule(command)
     }
 
+    /// Completes the unfinished backfills within the current entry, because the next migration may rely on their
+    /// results.
     fn finish_all(&self, command: &Command<'_>) -> Result<(), Failure> {
         if !self.is_unfinished(command)? {
             return Ok(());
         }
         while let Some((backfill, progress)) = self.current(command)? {
+            // The total only serves to report progress, so counting is skipped here.
             if progress.phase == "counting" {
                 backfill.cursor(command).rewind()?;
                 backfill.enter(command, "running")?;
@@ -229,6 +240,7 @@ impl Backfills {
         drop_tables(command)
     }
 
+    /// Whether the store lists any of these backfills as unfinished.
     fn is_unfinished(&self, query: &Query<'_>) -> Result<bool, Failure> {
         Ok(unfinished(query)?.iter().any(|progress| self.names().any(|name| name == progress.name)))
     }
@@ -236,12 +248,13 @@ impl Backfills {
     /// Takes a step if `alarm` is the one for that; otherwise `None`.
     pub(crate) fn on_alarm(&self, command: &Command<'_>, alarm: &[u8]) -> Option<Result<(), Failure>> {
         let failures = Alarm::decode(alarm).ok().filter(|alarm| alarm.name == ALARM)?.failures;
-        // A step may have exceeded a limit. If it has a bad row instead, the rows before that get done.
+        // Each failure cuts the step to a quarter, because the step may have exceeded a limit. If the cause is a bad
+        // row instead, the smaller steps still complete the rows before that row.
         let reduced = |rows: u32| rows.checked_shr(failures.saturating_mul(2)).unwrap_or(0).max(1);
         let step = || {
             if let Some((backfill, progress)) = self.current(command)? {
-                let take = if progress.phase == "counting" { Backfill::count } else { Backfill::step };
-                take(backfill, command, reduced(progress.step_rows.min(backfill.step_rows)))?;
+                let run_step = if progress.phase == "counting" { Backfill::count } else { Backfill::step };
+                run_step(backfill, command, reduced(progress.step_rows.min(backfill.step_rows)))?;
             }
             self.schedule(command)
         };
@@ -257,7 +270,8 @@ impl Backfills {
         Ok(())
     }
 
-    /// The backfill whose turn it is. One that has waited begins, and is done at once if its table is empty.
+    /// The first unfinished backfill with its progress; `None` if all are done. If that backfill is still waiting, this
+    /// starts it. A backfill of an empty table is done at once, and the next one is tried.
     fn current(&self, command: &Command<'_>) -> Result<Option<(&Backfill, Progress)>, Failure> {
         while let Some(progress) = unfinished(command)?.into_iter().next() {
             let backfill = self.named(&progress.name)?;

@@ -22,7 +22,9 @@ impl Caller {
 
     /// The name of the machine that calls; `None` for a client. No client can pass for a machine.
     pub fn machine(&self) -> Option<&str> {
-        self.principal.strip_prefix(MACHINE).filter(|_| self.kind == CallerKind::Anonymous)
+        // A machine's principal has the kind `Anonymous`. A client can get a principal with the same prefix only from a
+        // token or a certificate, which have other kinds.
+        if self.kind == CallerKind::Anonymous { self.principal.strip_prefix(MACHINE) } else { None }
     }
 
     /// Whether the caller has the role with exactly this name. No role includes another one here, not even `admin`.

@@ -9,15 +9,15 @@ use crate::{
     output::{Callback, Output},
 };
 
-/// The method with which the host calls [`Module::apply`](crate::Module::apply) when a call has ended. The command is an
-/// encoded `telegraft.v1.CallResult`. Clients cannot call it.
+/// The method with which the host calls [`Module::apply`](crate::Module::apply) when a call has ended. The command is
+/// an encoded `telegraft.v1.CallResult`. Clients cannot call it.
 pub const ON_RESULT: &str = "on-result";
 
-/// Calls are effects of the write, like rows: they are sent only if it succeeds. No function waits. With a [`Handler`], a later
-/// write gets the result, exactly once, and the `value` that was given with the call.
+/// Calls are effects of the write, like rows: they are sent only if it succeeds. No function waits. With a [`Handler`],
+/// a later write gets the result, exactly once, and the `value` that was given with the call.
 ///
-/// A body or a request has at most 1 MiB, and a value at most 64 KiB. Calls count for the bounds of events. The host rejects a
-/// write that breaks one of these rules, or that has a method, a URL, a header or a name that is not valid.
+/// A body or a request has at most 1 MiB, and a value at most 64 KiB. Calls count for the bounds of events. The host
+/// rejects a write that breaks one of these rules, or that has a method, a URL, a header or a name that is not valid.
 impl Command<'_> {
     /// Sends a request at least once, each time with the same header `Idempotency-Key`, and ignores its result.
     pub fn http(&self, request: &HttpRequest) {
@@ -29,8 +29,8 @@ impl Command<'_> {
         self.output(Output::Http { request, callback: Some(Callback(handler.name, &value.encode_to_vec())) });
     }
 
-    /// Has the machine with this name apply a write exactly once, after this machine's earlier calls of that name, and ignores
-    /// its result.
+    /// Has the machine with this name apply a write exactly once, after this machine's earlier calls of that name, and
+    /// ignores its result.
     pub fn call<Request: Question, Reply>(
         &self,
         machine: &str,
@@ -59,8 +59,9 @@ impl Command<'_> {
         });
     }
 
-    /// Drops the machine with this name and all its data, after this machine's earlier calls of that name. This machine needs a
-    /// grant with the permission `drop`. A machine that gets the name after this write, by the hosts' clocks, stays.
+    /// Drops the machine with this name and all its data, after this machine's earlier calls of that name. This machine
+    /// needs a grant with the permission `drop`. A machine that gets the name after this write, by the hosts' clocks,
+    /// stays.
     pub fn drop_machine(&self, machine: &str) {
         self.call(machine, &DROP_MACHINE, &());
     }
@@ -82,9 +83,9 @@ pub(crate) const END_LOGINS_URL: &str = "https://sign-in.telegraft.invalid/end";
 /// The call that the host carries out itself, by dropping the receiver.
 pub(crate) const DROP_MACHINE: Method<'static, (), ()> = Method::new("telegraft.v1.Machines/Drop");
 
-/// A write of another machine, with the types of its request and its reply. `telegraft-guest-build` generates a constant for
-/// each write of the module's services, and of those in the files that these import: `rpc Vote` of `service Polls` is
-/// `PollsService::VOTE`.
+/// A write of another machine, with the types of its request and its reply. `telegraft-guest-build` generates a
+/// constant for each write of the module's services, and of those in the files that these import: `rpc Vote` of
+/// `service Polls` is `PollsService::VOTE`.
 pub struct Method<'a, Request, Reply> {
     name: &'a str,
     types: PhantomData<fn(Request) -> Reply>,
@@ -126,12 +127,13 @@ impl Question for Encoded {
     }
 }
 
-/// The function of a [`Handler`]. It runs as a write without a caller. If it fails, it runs again after growing pauses, and the
-/// result is then parked.
+/// The function of a [`Handler`]. It runs as a write without a caller. If it fails, it runs again after growing pauses,
+/// and the result is then parked.
 pub type Handle<V, R> = fn(&Command<'_>, V, Result<R, CallError>) -> Result<(), Failure>;
 
-/// What gets the result of a call. `V` is the message that the call attaches, and `R` is [`HttpResponse`] or the other machine's
-/// reply. The field `handlers` of [`module!`](macro@crate::module) defines them, as constants of the module's type.
+/// What gets the result of a call. `V` is the message that the call attaches, and `R` is [`HttpResponse`] or the other
+/// machine's reply. The field `handlers` of [`module!`](macro@crate::module) defines them, as constants of the module's
+/// type.
 ///
 /// Pending calls name their handlers, so a new version of the module must keep the names of these constants.
 pub struct Handler<V, R> {
@@ -145,20 +147,27 @@ impl<V: Message + Default, R: Answer> Handler<V, R> {
         Self { name, handle }
     }
 
-    /// Runs the function, if the result is for this handler. What does not fit its types is a failure, so the result waits for
-    /// a version of the module that can read it.
+    /// Runs the handler's function with the result of a call; `None` if the result names another handler.
+    ///
+    /// A value or an answer that cannot be decoded as the handler's types is a failure. The result then stays pending,
+    /// so that a later version of the module can handle it.
     #[doc(hidden)]
     pub fn take(&self, command: &Command<'_>, result: &mut CallResult) -> Option<Result<(), Failure>> {
-        (result.handler == self.name).then(|| {
-            let unfit =
-                |what: &str| Failure::internal(format!("{what} does not fit the type of the handler {}", self.name));
-            let value = V::decode(result.value.as_slice()).map_err(|_| unfit("the value of the call"))?;
-            let outcome = match result.outcome.take() {
-                Some(Outcome::Failure(error)) => Err(error.into()),
-                outcome => Ok(outcome.and_then(R::of).ok_or_else(|| unfit("the answer to the call"))?),
-            };
-            (self.handle)(command, value, outcome)
-        })
+        if result.handler != self.name {
+            return None;
+        }
+        Some(self.decode_and_run(command, result))
+    }
+
+    fn decode_and_run(&self, command: &Command<'_>, result: &mut CallResult) -> Result<(), Failure> {
+        let type_mismatch =
+            |what: &str| Failure::internal(format!("{what} does not fit the type of the handler {}", self.name));
+        let value = V::decode(result.value.as_slice()).map_err(|_| type_mismatch("the value of the call"))?;
+        let outcome = match result.outcome.take() {
+            Some(Outcome::Failure(error)) => Err(error.into()),
+            outcome => Ok(outcome.and_then(R::of).ok_or_else(|| type_mismatch("the answer to the call"))?),
+        };
+        (self.handle)(command, value, outcome)
     }
 }
 
@@ -197,8 +206,8 @@ pub struct CallError {
     pub code: Code,
     /// What has happened, for people.
     pub message: String,
-    /// Whether the request may have arrived, or the write may have been applied. If not, it never will, and the module can undo
-    /// its own part.
+    /// Whether the request may have arrived, or the write may have been applied. If not, it never will, and the module
+    /// can undo its own part.
     pub may_have_arrived: bool,
 }
 
@@ -235,7 +244,7 @@ macro_rules! codes {
                 }
             }
 
-            fn of(number: u32) -> Self {
+            fn from_number(number: u32) -> Self {
                 match number {
                     $($number => Self::$variant,)+
                     _ => Self::Unknown,
@@ -346,7 +355,7 @@ pub struct WireError {
 
 impl From<WireError> for CallError {
     fn from(WireError { code, message, may_have_arrived }: WireError) -> Self {
-        Self { code: Code::of(code), message, may_have_arrived }
+        Self { code: Code::from_number(code), message, may_have_arrived }
     }
 }
 

@@ -61,9 +61,12 @@ impl Selection {
 /// A message is emitted with a key. Its topic is the method's full name, a slash, and that key.
 pub struct Stream<Request, Item> {
     method: &'static str,
-    /// The numbers of the fields `after` in `Request`, and `position` in `Item`.
-    #[cfg_attr(not(feature = "sqlite"), expect(dead_code, reason = "only the test machine reads them"))]
-    pub(crate) fields: (u32, u32),
+    /// The number of the field `after` in `Request`.
+    #[cfg_attr(not(feature = "sqlite"), expect(dead_code, reason = "only the test machine reads it"))]
+    pub(crate) after_field: u32,
+    /// The number of the field `position` in `Item`.
+    #[cfg_attr(not(feature = "sqlite"), expect(dead_code, reason = "only the test machine reads it"))]
+    pub(crate) position_field: u32,
     types: PhantomData<fn(Request) -> Item>,
 }
 
@@ -71,7 +74,7 @@ impl<Request, Item: Message> Stream<Request, Item> {
     #[doc(hidden)]
     #[must_use]
     pub const fn new(method: &'static str, after_field: u32, position_field: u32) -> Self {
-        Self { method, fields: (after_field, position_field), types: PhantomData }
+        Self { method, after_field, position_field, types: PhantomData }
     }
 
     /// The method's full name: "poll.v1.Polls/Watch".
@@ -98,8 +101,9 @@ impl<Request, Item: Message> Stream<Request, Item> {
         command.unfollow(&self.topic(key), &self.topic(other));
     }
 
-    /// Has hosts call the method again for all subscribers that have selected `key`, before these get any later message. If it
-    /// fails, their subscriptions end with that failure. Call it when somebody loses the right to a stream.
+    /// Has hosts call the method again for all subscribers that have selected `key`, before these get any later
+    /// message. If it fails, their subscriptions end with that failure. Call it when somebody loses the right to a
+    /// stream.
     pub fn recheck(&self, command: &Command<'_>, key: &str) {
         command.unfollow(&self.topic(key), RECHECK);
     }

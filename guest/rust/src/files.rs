@@ -1,5 +1,5 @@
-//! The files that users have uploaded. In a component these are not functions of `Store`, so that only a module that uses files
-//! imports them.
+//! The files that users have uploaded. In a component these are not functions of `Store`, so that only a module that
+//! uses files imports them.
 
 #[cfg(target_family = "wasm")]
 use crate::bindings::telegraft::machine::files;
@@ -16,8 +16,8 @@ impl Query<'_> {
         self.use_file("describe-file", id)
     }
 
-    /// A path on the project's domain at which anyone gets an attached file, for a limited time. `None` if it is not attached, or
-    /// the host cannot serve it. The host rejects a write that calls this.
+    /// A path on the project's domain at which anyone gets an attached file, for a limited time. `None` if it is not
+    /// attached, or the host cannot serve it. The host rejects a write that calls this.
     pub fn file_link(&self, id: &str) -> Option<String> {
         self.link(id, false)
     }

@@ -8,7 +8,8 @@ pub(crate) fn limited(sql: &str) -> Cow<'_, str> {
     open.map_or(Cow::Borrowed(sql), |select| Cow::Owned([select, " LIMIT 1"].concat()))
 }
 
-/// Where the last token ends, if a LIMIT can follow it.
+/// The offset after the last token of a SELECT, where `LIMIT 1` can be appended. Trailing comments and semicolons are
+/// not tokens. `None` if the statement is empty, is not a SELECT, or has a LIMIT or VALUES outside of parentheses.
 fn end_of_select(sql: &[u8]) -> Option<usize> {
     let mut at = 0;
     let mut end = 0;
@@ -22,6 +23,7 @@ fn end_of_select(sql: &[u8]) -> Option<usize> {
             _ if end == 0 && !is("select") && !is("with") => return None,
             [b'('] => depth += 1,
             [b')'] => depth -= 1,
+            // A statement that begins with WITH may turn out to be an INSERT, an UPDATE or a DELETE.
             _ if depth == 0 && ["limit", "values", "into", "update", "delete"].into_iter().any(is) => return None,
             _ => {}
         }
@@ -32,16 +34,16 @@ fn end_of_select(sql: &[u8]) -> Option<usize> {
 
 /// The comment, quoted text, word or single byte with which `rest` begins. `rest` is not empty.
 fn first_token(rest: &[u8]) -> &[u8] {
-    let through = |from: usize, close: &[u8]| {
+    let length_through = |from: usize, close: &[u8]| {
         rest[from..].windows(close.len()).position(|it| it == close).map_or(rest.len(), |at| from + at + close.len())
     };
-    let is_of_word = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | b':' | b'@' | 128..);
+    let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | b':' | b'@' | 128..);
     let length = match rest {
-        [b'-', b'-', ..] => through(2, b"\n"),
-        [b'/', b'*', ..] => through(2, b"*/"),
-        [b'[', ..] => through(1, b"]"),
-        [b'\'' | b'"' | b'`', ..] => through(1, &rest[..1]),
-        _ => rest.iter().take_while(|&&byte| is_of_word(byte)).count().max(1),
+        [b'-', b'-', ..] => length_through(2, b"\n"),
+        [b'/', b'*', ..] => length_through(2, b"*/"),
+        [b'[', ..] => length_through(1, b"]"),
+        [b'\'' | b'"' | b'`', ..] => length_through(1, &rest[..1]),
+        _ => rest.iter().take_while(|&&byte| is_word_byte(byte)).count().max(1),
     };
     &rest[..length]
 }

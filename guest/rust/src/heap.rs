@@ -48,6 +48,7 @@ impl Arena {
         self.fill_to(start.checked_add(new)?, grow)
     }
 
+    /// Frees an allocation. Its memory is reused only if it is the newest allocation, or the last live one.
     fn release(&mut self, start: usize, size: usize) {
         self.live -= 1;
         if self.live == 0 {
@@ -57,6 +58,7 @@ impl Arena {
         }
     }
 
+    /// Moves the fill level to `next`, and grows the memory if necessary. `None` if the memory cannot grow.
     fn fill_to(&mut self, next: usize, grow: impl FnOnce(usize) -> Option<usize>) -> Option<()> {
         if next > self.end {
             self.end = self.end.checked_add(grow(next - self.end)?)?;

@@ -42,8 +42,8 @@ pub struct Header {
     pub secret: Option<String>,
 }
 
-/// When a request is sent again: after a failed connection, a timeout, or the status 408, 429, 500, 502, 503 or 504. A field
-/// that is zero has its default: `Retry { attempts: 3, ..Retry::default() }`.
+/// When a request is sent again: after a failed connection, a timeout, or the status 408, 429, 500, 502, 503 or 504. A
+/// field that is zero has its default: `Retry { attempts: 3, ..Retry::default() }`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Retry {
     /// Maximum number of attempts of one leader; by default there is none.
@@ -147,7 +147,8 @@ impl HttpResponse {
         (200..300).contains(&self.status)
     }
 
-    /// Whether an earlier attempt of the request may have arrived. Then a failure here does not mean that it has had no effect.
+    /// Whether an earlier attempt of the request may have arrived. Then a failure here does not mean that it has had no
+    /// effect.
     #[must_use]
     pub fn is_repeated(&self) -> bool {
         self.header(REPEATED).is_some()

@@ -68,15 +68,18 @@ pub const fn has_backfills(migrations: &[Migration]) -> bool {
     matches!(migrations.last(), Some(Migration { backfills: Some(_), .. }))
 }
 
-/// Takes the next step of a backfill, if that is what a call of [`Module::apply`](crate::Module::apply) with this `method` and
-/// `request` is for; otherwise `None`. (Not needed with [`module!`](macro@crate::module).)
+/// Takes the next step of a backfill, if that is what a call of [`Module::apply`](crate::Module::apply) with this
+/// `method` and `request` is for; otherwise `None`. (Not needed with [`module!`](macro@crate::module).)
 pub fn continue_backfills(
     command: &Command<'_>,
     method: &str,
     request: &[u8],
     migrations: &[Migration],
 ) -> Option<Result<Vec<u8>, Failure>> {
-    let backfills = migrations.last()?.backfills.filter(|_| method == ON_ALARM)?;
+    let backfills = migrations.last()?.backfills?;
+    if method != ON_ALARM {
+        return None;
+    }
     Some(backfills.on_alarm(command, request)?.map(|()| Vec::new()))
 }
 
@@ -103,22 +106,23 @@ pub fn migrate(
     migrations: &[Migration],
 ) -> Result<(), Failure> {
     let newest = schema_of(migrations);
-    let done = match from_schema {
+    let applied_count = match from_schema {
         None => 0,
         Some(from) if (1..newest).contains(&from) => from,
         Some(from) => {
-            let begins = match newest {
+            let supported = match newest {
                 0 | 1 => "it begins on an empty store".to_owned(),
                 _ => format!("it begins on an empty store, or migrates a store of schema 1 to {}", newest - 1),
             };
             return Err(Failure::failed_precondition(format!(
-                "the {name} module has schema {newest} and cannot take over a store of schema {from}: {begins}"
+                "the {name} module has schema {newest} and cannot take over a store of schema {from}: {supported}"
             )));
         }
     };
     check_names(migrations)?;
-    let mut earlier = migrations.iter().take(done as usize).next_back();
-    for migration in migrations.iter().skip(done as usize) {
+    let mut earlier = migrations.iter().take(applied_count as usize).next_back();
+    for migration in migrations.iter().skip(applied_count as usize) {
+        // A migration may rely on the data that the previous migration's backfills write, so finish these first.
         if let Some(backfills) = earlier.replace(migration).and_then(|earlier| earlier.backfills) {
             (backfills.finish)(&backfills, command)?;
         }

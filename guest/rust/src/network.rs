@@ -14,7 +14,8 @@ use crate::{
 const DELAY_US: u64 = 1_000;
 const DELAY_MAX_US: u64 = 3_000_000;
 
-/// With a seed, one of this many requests is lost, and as many answers. As many requests are sent again after their answer.
+/// With a seed, one of this many requests is lost, and as many answers. As many requests are sent again after their
+/// answer.
 const FAULT_ONE_IN: u64 = 6;
 
 /// Maximum number of steps in one run. It ends a test whose machines call each other without an end.
@@ -22,21 +23,23 @@ const STEPS_MAX: usize = 1_000_000;
 
 /// As on a host: the statuses that are retried, and the defaults of a request.
 const RETRIED: [u16; 6] = [408, 429, 500, 502, 503, 504];
+/// How long a repeated request is retried while the server answers it with the status 409.
 const CONFLICT_TIME: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(86_400);
 
-const KEY: &str = "idempotency-key";
+const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 
 type Server = Box<dyn FnMut(&HttpRequest) -> Option<HttpResponse>>;
 
-/// Test machines with names and one clock. Their calls are delivered in [`TestNetwork::settle`] and [`TestNetwork::advance`].
+/// Test machines with names and one clock. Their calls are delivered in [`TestNetwork::settle`] and
+/// [`TestNetwork::advance`].
 ///
-/// With a seed it loses, repeats and delays them, as far as a cluster may: an HTTP request can arrive several times with one
-/// `Idempotency-Key`, and results come in any order, but the calls of one machine to another are applied once and in their order.
-/// Equal seeds give equal runs. Every call is permitted.
+/// With a seed it loses, repeats and delays them, as far as a cluster may: an HTTP request can arrive several times
+/// with one `Idempotency-Key`, and results come in any order, but the calls of one machine to another are applied once
+/// and in their order. Equal seeds give equal runs. Every call is permitted.
 #[derive(Default)]
 pub struct TestNetwork {
     members: BTreeMap<String, Member>,
@@ -54,7 +57,8 @@ struct Member {
     machine: Box<dyn Node>,
     /// The number of the newest call that the network has seen.
     seen: u64,
-    /// When its newest call of each name arrives.
+    /// For each receiver, the time at which this machine's newest call arrives there. A later call must not arrive
+    /// earlier.
     arrivals: BTreeMap<String, u64>,
 }
 
@@ -63,6 +67,7 @@ struct Flight {
     sender: String,
     id: u64,
     attempts: u32,
+    /// Whether any attempt has reached the server.
     has_arrived: bool,
     /// When a repetition first got the status 409.
     conflict_us: Option<u64>,
@@ -120,9 +125,9 @@ impl TestNetwork {
         self.roles.entry((sender.to_owned(), receiver.to_owned())).or_default().push(role.to_owned());
     }
 
-    /// Sets the function that gets all HTTP requests, each with its `Idempotency-Key`. It returns an [`HttpResponse`], or an
-    /// `Option` of one, with `None` for a server that does not answer. Requests are retried as their [`Retry`](crate::Retry) says.
-    /// Without such a function they stay pending, for [`TestMachine::respond`].
+    /// Sets the function that gets all HTTP requests, each with its `Idempotency-Key`. It returns an [`HttpResponse`],
+    /// or an `Option` of one, with `None` for a server that does not answer. Requests are retried as their
+    /// [`Retry`](crate::Retry) says. Without such a function they stay pending, for [`TestMachine::respond`].
     pub fn serve<R: Into<Option<HttpResponse>>>(&mut self, mut server: impl FnMut(&HttpRequest) -> R + 'static) {
         self.server = Some(Box::new(move |request| server(request).into()));
         // Find the requests again that had no server.
@@ -149,6 +154,8 @@ impl TestNetwork {
         self.run(Some(time));
     }
 
+    /// The event loop: fires alarms and moves calls in the order of their times. It runs for `time`, or with `None`
+    /// until no call is in flight. At equal times, alarms come first.
     #[track_caller]
     fn run(&mut self, time: Option<Duration>) {
         self.now_us = self.members.values().map(|member| member.machine.now_us()).fold(self.now_us, u64::max);
@@ -156,17 +163,17 @@ impl TestNetwork {
         for _ in 0..STEPS_MAX {
             self.send_new_calls();
             let flight_us = self.flights.first_key_value().map(|((due_us, _), _)| *due_us);
-            let Some(end_us) = flight_us.into_iter().chain(until_us).min() else { return };
+            let Some(next_event_us) = flight_us.into_iter().chain(until_us).min() else { return };
             let due = self.members.values_mut().filter_map(|it| Some((it.machine.next_due_us()?, &mut it.machine)));
             if let Some((due_us, machine)) =
-                due.min_by_key(|(due_us, _)| *due_us).filter(|(due_us, _)| *due_us <= end_us)
+                due.min_by_key(|(due_us, _)| *due_us).filter(|(due_us, _)| *due_us <= next_event_us)
             {
                 self.now_us = self.now_us.max(due_us);
                 machine.fire_next();
                 continue;
             }
-            self.now_us = self.now_us.max(end_us);
-            match self.flights.first_entry().filter(|first| first.key().0 == end_us) {
+            self.now_us = self.now_us.max(next_event_us);
+            match self.flights.first_entry().filter(|first| first.key().0 == next_event_us) {
                 Some(first) => {
                     let flight = first.remove();
                     self.step(flight);
@@ -177,23 +184,25 @@ impl TestNetwork {
         panic!("the machines keep calling each other, or their alarms keep firing");
     }
 
+    /// Schedules the arrival of each call that the machines have made since the last look.
     fn send_new_calls(&mut self) {
-        let mut new = Vec::new();
+        let mut new_flights = Vec::new();
         for (name, member) in &mut self.members {
-            let is_again = member.seen == 0;
+            let is_rescan = member.seen == 0;
+            // After `serve` has reset the number, all pending calls are listed again, also those that are in flight.
             for call in member.machine.calls_after(member.seen) {
                 member.seen = call.id;
                 let due_us = self.now_us.saturating_add(delay_us(&mut self.faults));
-                let is_on_way = is_again && self.flights.values().any(|it| it.sender == *name && it.id == call.id);
+                let is_in_flight = is_rescan && self.flights.values().any(|it| it.sender == *name && it.id == call.id);
                 let due_us = match call.callee {
-                    _ if is_on_way || call.failed.is_some() => continue,
+                    _ if is_in_flight || call.failed.is_some() => continue,
                     Callee::Http(_) if self.server.is_none() => continue,
                     Callee::Http(_) => due_us,
                     Callee::Machine { name, .. } => {
                         *member.arrivals.entry(name).and_modify(|last| *last = due_us.max(*last)).or_insert(due_us)
                     }
                 };
-                new.push((
+                new_flights.push((
                     due_us,
                     Flight {
                         sender: name.clone(),
@@ -206,7 +215,7 @@ impl TestNetwork {
                 ));
             }
         }
-        new.into_iter().for_each(|(due_us, flight)| self.plan(due_us, flight));
+        new_flights.into_iter().for_each(|(due_us, flight)| self.plan(due_us, flight));
     }
 
     fn plan(&mut self, due_us: u64, flight: Flight) {
@@ -239,6 +248,7 @@ impl TestNetwork {
         self.plan(due_us, flight);
     }
 
+    /// Applies one machine's call on the receiving machine, with the roles that the sender was granted there.
     fn write(&mut self, sender: &str, receiver: String, method: &str, request: &[u8]) -> Outcome {
         if method == crate::calls::DROP_MACHINE.name() && self.members.remove(&receiver).is_some() {
             self.flights.retain(|_, flight| flight.sender != receiver);
@@ -255,38 +265,55 @@ impl TestNetwork {
         }
     }
 
-    /// Sends a request once, and gives the flight its outcome unless it is sent again. Returns the time until either.
+    /// Makes one attempt of an HTTP request that a write has made at `made_us`.
+    ///
+    /// If the attempt is the last one, this sets the flight's outcome and returns how long the attempt took. Otherwise
+    /// it returns the time until the next attempt. Both are in microseconds.
     fn attempt(&mut self, flight: &mut Flight, mut request: HttpRequest, made_us: u64) -> u64 {
-        if request.header(KEY).is_none() {
-            request = request.with_header(KEY, format!("{}-{}", flight.sender, flight.id));
+        if request.header(IDEMPOTENCY_KEY_HEADER).is_none() {
+            request = request.with_header(IDEMPOTENCY_KEY_HEADER, format!("{}-{}", flight.sender, flight.id));
         }
-        let [is_lost, is_answer_lost, is_repeated] =
-            [(); 3].map(|()| self.faults.as_mut().is_some_and(|random| random.below(FAULT_ONE_IN) == 0));
-        let server = self.server.as_mut().filter(|_| !is_lost);
-        let response = server.and_then(|server| server(&request)).filter(|_| !is_answer_lost);
+        let mut draw_fault = || self.faults.as_mut().is_some_and(|random| random.below(FAULT_ONE_IN) == 0);
+        let is_lost = draw_fault();
+        let is_answer_lost = draw_fault();
+        let is_repeated = draw_fault();
+
+        // The server handles a request that arrives, even if its answer is then lost.
+        let served = match &mut self.server {
+            Some(server) if !is_lost => server(&request),
+            _ => None,
+        };
+        let response = if is_answer_lost { None } else { served };
         let response = response.map(|it| if flight.has_arrived { it.with_header(REPEATED, "true") } else { it });
         flight.has_arrived |= !is_lost;
         if is_repeated {
-            // A new leader knows nothing of this attempt.
+            // This plays a change of the leader. The new leader knows nothing of this attempt, and sends at once.
             return 0;
         }
         flight.attempts += 1;
+
+        // A server may answer a repetition with 409 while it still works on the first request. Such a conflict is
+        // retried for a while, even if no attempts are left.
         let is_conflict = response.as_ref().is_some_and(|it| it.status == 409 && it.is_repeated())
             && self.now_us - *flight.conflict_us.get_or_insert(self.now_us) < micros(CONFLICT_TIME);
+
         let retry = &request.retry;
-        let or = |time: Duration, default| micros(if time.is_zero() { default } else { time });
-        let taken_us = if is_lost || response.is_some() { 0 } else { or(request.timeout, TIMEOUT) };
-        let doubled_us = or(retry.first_pause, FIRST_PAUSE).saturating_mul(1 << (flight.attempts - 1).min(32));
-        let asked = response.as_ref().and_then(|response| response.header("retry-after")?.parse().ok());
-        let pause_us = doubled_us
-            .min(or(retry.pause_max, PAUSE_MAX.max(retry.first_pause)))
-            .max(micros(Duration::from_secs(asked.unwrap_or(0))));
+        let micros_or = |time: Duration, default| micros(if time.is_zero() { default } else { time });
+        // A connection fails at once, but a missing answer takes the whole timeout.
+        let taken_us = if is_lost || response.is_some() { 0 } else { micros_or(request.timeout, TIMEOUT) };
+        let backoff_us = micros_or(retry.first_pause, FIRST_PAUSE).saturating_mul(1 << (flight.attempts - 1).min(32));
+        let retry_after_seconds = response.as_ref().and_then(|response| response.header("retry-after")?.parse().ok());
+        let pause_us = backoff_us
+            .min(micros_or(retry.pause_max, PAUSE_MAX.max(retry.first_pause)))
+            .max(micros(Duration::from_secs(retry_after_seconds.unwrap_or(0))));
         let wait_us = taken_us.saturating_add(pause_us);
+
         let is_retried = |status| RETRIED.contains(status) || retry.statuses.contains(status);
-        let has_attempts = retry.attempts == 0 || flight.attempts < retry.attempts;
-        if (is_conflict || (has_attempts && response.as_ref().is_none_or(|response| is_retried(&response.status))))
-            && self.now_us.saturating_add(wait_us) < made_us.saturating_add(or(retry.give_up_after, GIVE_UP_AFTER))
-        {
+        let is_retryable = response.as_ref().is_none_or(|response| is_retried(&response.status));
+        let has_attempts_left = retry.attempts == 0 || flight.attempts < retry.attempts;
+        let deadline_us = made_us.saturating_add(micros_or(retry.give_up_after, GIVE_UP_AFTER));
+        let is_before_deadline = self.now_us.saturating_add(wait_us) < deadline_us;
+        if (is_conflict || (is_retryable && has_attempts_left)) && is_before_deadline {
             return wait_us;
         }
         let (code, message) = if is_lost {

@@ -82,6 +82,7 @@ impl Page {
         )
     }
 
+    /// The checksum that binds a cursor to this listing.
     fn check(&self, cursor: &[u8]) -> [u8; CHECK_BYTES] {
         let [.., a, b, c, d] = fnv1a(self.scope, cursor).to_be_bytes();
         [a, b, c, d]

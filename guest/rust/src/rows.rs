@@ -96,7 +96,8 @@ pub(crate) fn read_all<R: FromRow>(rows: Rows, sql: &str) -> Result<Vec<R>, Fail
     Ok(read)
 }
 
-/// This function is not generic, so that it is compiled only once.
+/// Checks that a result has `width` columns, and that they have the `names`, if there are any. This is separate from
+/// the generic [`read_all`], so that it is compiled only once.
 fn check_columns(columns: &[String], width: usize, names: &[&str], sql: &str) -> Result<(), Failure> {
     if columns.len() != width {
         return Err(Failure::internal(format!("a row has {} columns, {width} are read: {sql}", columns.len())));
@@ -200,7 +201,7 @@ mod tests {
 
     row! {
         #[derive(Debug, PartialEq)]
-        struct Named {
+        struct RowWithKeyword {
             r#type: u32,
             text: Option<String>,
         }
@@ -209,12 +210,15 @@ mod tests {
     #[test]
     fn structs_are_read_by_column_name_and_position() {
         let values = || vec![Value::Integer(3), Value::Null, Value::Integer(4), Value::Text("x".into())];
-        let read: Vec<Named> = read_all(rows(&["type", "text"], values()), "S").unwrap();
-        assert_eq!(read, [Named { r#type: 3, text: None }, Named { r#type: 4, text: Some("x".into()) }]);
-        let failure = read_all::<Named>(rows(&["type", "name"], values()), "S").unwrap_err();
+        let read: Vec<RowWithKeyword> = read_all(rows(&["type", "text"], values()), "S").unwrap();
+        assert_eq!(
+            read,
+            [RowWithKeyword { r#type: 3, text: None }, RowWithKeyword { r#type: 4, text: Some("x".into()) }]
+        );
+        let failure = read_all::<RowWithKeyword>(rows(&["type", "name"], values()), "S").unwrap_err();
         assert!(failure.message.contains("field text") && failure.message.contains("\"name\""), "{failure:?}");
         // The columns are checked even if there are no rows.
-        assert!(read_all::<Named>(rows(&["text", "type"], vec![]), "S").is_err());
+        assert!(read_all::<RowWithKeyword>(rows(&["text", "type"], vec![]), "S").is_err());
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The store for native tests of modules, without Wasm and without a cluster. It is a host's own store, with its SQL, refusals
-//! and limits, in a child process.
+//! The store for native tests of modules, without Wasm and without a cluster. It is a host's own store, with its SQL,
+//! refusals and limits, in a child process.
 
 pub(crate) mod outputs;
 mod process;
@@ -18,16 +18,18 @@ use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Out
 
 /// A temporary database. It needs the program `telegraft`, on the PATH or in the variable TELEGRAFT_BIN.
 ///
-/// A statement outside of [`MemoryStore::entry`] and [`MemoryStore::read`] is a write of its own. It has higher limits of steps
-/// and results, and may read `sqlite_schema`.
+/// A statement outside of [`MemoryStore::entry`] and [`MemoryStore::read`] is a write of its own. It has higher limits
+/// of steps and results, and may read `sqlite_schema`.
 pub struct MemoryStore {
+    /// Identifies this store in the child process, which has all stores.
     number: i64,
     is_in_call: Cell<bool>,
     /// Whether the next entry has the limits of a migration.
     pub(crate) migrates: Cell<bool>,
     /// The events, alarms and calls of the newest call.
     outputs: RefCell<Outputs>,
-    /// Why one of them was refused.
+    /// Why the store has refused an output or a request about a file in the running call. The module's functions for
+    /// these return no error, so the call fails with this when it ends.
     refusal: RefCell<Option<Failure>>,
     pub(crate) settings: BTreeMap<String, String>,
 }
@@ -52,7 +54,8 @@ impl MemoryStore {
         })
     }
 
-    /// Sets `sql_steps`, `rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not have the default.
+    /// Sets `sql_steps`, `rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not have the
+    /// default.
     ///
     /// # Errors
     ///
@@ -83,7 +86,8 @@ impl MemoryStore {
     ///
     /// # Errors
     ///
-    /// The call's failure, or that with which a host would end it: for a limit, or a foreign key that is violated at the end.
+    /// The call's failure, or that with which a host would end it: for a limit, or a foreign key that is violated at
+    /// the end.
     pub fn entry<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
         self.call(if self.migrates.take() { "migration" } else { "write" }, call)
     }
@@ -97,19 +101,21 @@ impl MemoryStore {
         self.call("read", call)
     }
 
+    /// Runs `call` between the requests `begin` and `end`. `kind` is "read", "write" or "migration", and selects the
+    /// limits. The changes are kept only if `call` succeeds and none of its outputs was refused.
     fn call<T>(&self, kind: &str, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
         self.ask("begin", &[Param::Text(kind)]).map_err(Refusal::into_failure)?;
         self.take_outputs();
         let was_in_call = self.is_in_call.replace(true);
-        let earlier = self.refusal.take();
+        let outer_refusal = self.refusal.take();
         // A test may catch a panic, and continue with this store.
         let outcome = panic::catch_unwind(AssertUnwindSafe(|| call(self)));
-        let refusal = self.refusal.replace(earlier);
+        let refusal = self.refusal.replace(outer_refusal);
         self.is_in_call.set(was_in_call);
         let has_succeeded = refusal.is_none() && matches!(outcome, Ok(Ok(_)));
-        let ended = self.ask("end", &[Param::Integer(i64::from(has_succeeded))]);
+        let end_result = self.ask("end", &[Param::Integer(i64::from(has_succeeded))]);
         let outcome = outcome.unwrap_or_else(|payload| panic::resume_unwind(payload));
-        ended.map_err(Refusal::into_failure)?;
+        end_result.map_err(Refusal::into_failure)?;
         refusal.map_or(outcome, Err)
     }
 
@@ -150,6 +156,8 @@ impl MemoryStore {
         self.ask(name, &arguments).map_err(Refusal::into_error)
     }
 
+    /// Runs a statement that returns rows. Modules may not read the schema or use EXPLAIN, but a test may do so outside
+    /// of a call: such a statement is repeated as the request `inspect`.
     fn run_for_rows(&self, name: &str, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError> {
         let is_about_schema = || {
             let sql = sql.trim_start().to_ascii_lowercase();
@@ -203,6 +211,7 @@ impl Store for MemoryStore {
     }
 }
 
+/// Decodes a reply with rows: the number of columns, their names, and then the values, row by row.
 fn rows(result: Vec<Value>) -> Rows {
     let width = count(result.first()) as usize;
     let mut values = result.into_iter().skip(1);

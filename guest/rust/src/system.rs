@@ -1,8 +1,9 @@
-//! What other crates expect of an operating system: random bytes and the time come from the log entry, and printed text goes
-//! to the log. For the rest, a panic says what to use instead.
+//! What other crates expect of an operating system: random bytes and the time come from the log entry, and printed text
+//! goes to the log. For the rest, a panic says what to use instead.
 //!
-//! Only `telegraft module build` compiles this file. It makes `getrandom` call the functions here, and replaces functions of the
-//! standard library and imports of JavaScript with those named `__telegraft_*`, which must have the same types.
+//! Only `telegraft module build` compiles this file. It makes `getrandom` call the functions here, and replaces
+//! functions of the standard library and imports of JavaScript with those named `__telegraft_*`, which must have the
+//! same types.
 #![allow(unsafe_code, reason = "functions that the linker finds by their names")]
 
 use std::{
@@ -21,8 +22,8 @@ const STREAM_OF_WRITES: u64 = u64::MAX;
 /// The same in a read, which has the entropy of the newest write, and must not draw that write's ids again.
 const STREAM_OF_READS: u64 = u64::MAX - 1;
 
-/// `telegraft module build` finds this text by its first and its last words, and makes it the message of the standard library's
-/// errors of the kind `Unsupported`.
+/// `telegraft module build` finds this text by its first and its last words, and makes it the message of the standard
+/// library's errors of the kind `Unsupported`.
 const UNSUPPORTED: &str = "A module has no files, sockets or processes. Keep data in tables or use include_bytes!, read \
                            settings with cx.setting, and call servers with cx.http";
 

@@ -327,12 +327,12 @@ impl<M: Module> TestMachine<M> {
         request: &Request,
     ) -> Result<Subscriber<Item>, Failure> {
         let selection = self.query(stream.method(), request)?;
-        let asked = live::Asked {
+        let call = live::Asked {
             method: stream.method(),
             request: request.encode_to_vec(),
             caller: self.context.caller.clone(),
         };
-        self.live.subscribe(stream, asked, &selection, self.context.index)
+        self.live.subscribe(stream, call, &selection, self.context.index)
     }
 
     /// Returns the messages that a subscriber has not had yet, each with its `position`.
@@ -342,13 +342,13 @@ impl<M: Module> TestMachine<M> {
     /// If the payload of a selected event is not a message of the stream.
     #[track_caller]
     pub fn receive<Item: Message + Default>(&self, subscriber: &mut Subscriber<Item>) -> Vec<Item> {
-        let ask = |live::Asked { method, request, caller }: &live::Asked| {
+        let reselect = |live::Asked { method, request, caller }: &live::Asked| {
             let context = Context { caller: caller.clone(), ..self.context.clone() };
             self.store.begin(&context);
             let reply = self.store.read(|store| M::query(store, &context, method, request))?;
             crate::Selection::decode(reply.as_slice()).map_err(|error| Failure::internal(error.to_string()))
         };
-        match self.live.receive(subscriber, (self.context.index, ask)) {
+        match self.live.receive(subscriber, self.context.index, reselect) {
             Ok(items) => items,
             Err(error) => panic!("the payload of an event is not a message of its stream: {error}"),
         }
@@ -371,7 +371,7 @@ impl<M: Module> TestMachine<M> {
         self.live.next_due().map(|(due_us, _)| due_us).into_iter().chain(self.calls.next_due_us()).min()
     }
 
-    /// Runs what is due first, which is at `due_us`.
+    /// Fires the alarm, or retries the handler, that is due first, at `due_us`. At equal times the alarm comes first.
     fn fire(&mut self, due_us: u64) {
         self.next_us = self.next_us.max(due_us);
         if let Some(alarm) = self.live.take_due(due_us) {
@@ -385,10 +385,12 @@ impl<M: Module> TestMachine<M> {
         }
     }
 
+    /// Gives a pending call its result, and runs its handler. NOT_FOUND if the call is unknown or has a result already.
     fn end_call(&mut self, id: u64, outcome: Outcome) -> Result<(), Failure> {
         let is_waiting = self.calls.unanswered(id).is_some();
-        let call = is_waiting.then(|| self.calls.pending.remove(&id)).flatten();
-        self.handle(call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for a result")))?, outcome)
+        let call = if is_waiting { self.calls.pending.remove(&id) } else { None };
+        let call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for a result")))?;
+        self.handle(call, outcome)
     }
 
     /// Runs the handler of a call that is no longer among the pending ones. Puts it back if the handler fails.
@@ -400,6 +402,8 @@ impl<M: Module> TestMachine<M> {
             .inspect_err(|failure| self.calls.postpone(call, outcome, self.context.time_us, failure.clone()))
     }
 
+    /// Applies `run` as the next entry. The index and the time advance even if it fails, but its events, alarms and
+    /// calls are kept only if it succeeds.
     fn entry<T>(&mut self, run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>) -> Result<T, Failure> {
         let index = self.context.index + 1;
         // The entropy of consecutive entries has no pattern, as on a cluster.

@@ -1,6 +1,6 @@
-//! Compiles guest crates to components, for the build scripts of `telegraft-modules` and `telegraft-fixtures`: a nested cargo
-//! builds core Wasm modules, and `wit-component` makes them components. Only the toolchain's Wasm target needs to be
-//! installed.
+//! Compiles guest crates to components, for the build scripts of `telegraft-modules` and `telegraft-fixtures`: a nested
+//! cargo builds core Wasm modules, and `wit-component` makes them components. Only the toolchain's Wasm target needs to
+//! be installed.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,8 @@ const PROFILE: &str = "guest";
 /// overflow is a trap.
 const STACK_BYTES: u32 = 16 * 1024;
 
-/// Runs a build script whose package has the workspace's `root` at this path. A failure becomes an error of the outer cargo.
+/// Runs a build script whose package has the workspace's `root` at this path. A failure becomes an error of the outer
+/// cargo.
 pub fn run(root: &str, build: impl FnOnce(&Guests) -> Result<()>) -> ExitCode {
     match Guests::new(Path::new(root)).and_then(|guests| build(&guests)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -80,8 +81,8 @@ impl Guests {
         Ok(self.target_folder.join(TARGET).join(PROFILE))
     }
 
-    /// Writes the component of a core module to `OUT_DIR`, and has the build script run again when a source of the module
-    /// changes. `name` may contain folders. Returns the path.
+    /// Writes the component of a core module to `OUT_DIR`, and has the build script run again when a source of the
+    /// module changes. `name` may contain folders. Returns the path.
     ///
     /// # Errors
     ///
@@ -112,8 +113,8 @@ impl Guests {
     }
 }
 
-/// The files from which cargo has built a program or a module, except manifests and the crates of registries. Cargo lists them
-/// beside it, in the syntax of `make`.
+/// The files from which cargo has built a program or a module, except manifests and the crates of registries. Cargo
+/// lists them beside it, in the syntax of `make`.
 ///
 /// # Errors
 ///

@@ -50,9 +50,10 @@ impl FileResolver for Routes {
 }
 
 impl Descriptors {
-    /// Compiles `files` with their imports, and the `called` files as if they were imports. All are in the folders `includes`.
+    /// Compiles `files` with their imports, and the `called` files as if they were imports. All are in the folders
+    /// `includes`.
     pub(crate) fn compile(files: &[&Path], called: &[PathBuf], includes: &[PathBuf]) -> Result<Self, Error> {
-        let wrong = |error: protox::Error| explain(&error, includes);
+        let to_error = |error: protox::Error| explain(&error, includes);
         let mut resolver = ChainFileResolver::new();
         includes.iter().for_each(|folder| resolver.add(IncludeFileResolver::new(folder.clone())));
         resolver.add(Routes);
@@ -63,7 +64,7 @@ impl Descriptors {
             if !file.is_file() && !includes.iter().any(|folder| folder.join(file).is_file()) {
                 return Err(Error::NoFile { file: file.to_path_buf() });
             }
-            compiler.open_file(file).map_err(wrong)?;
+            compiler.open_file(file).map_err(to_error)?;
         }
         let own: Vec<String> =
             compiler.files().filter(|file| !file.is_import()).map(|file| file.name().to_owned()).collect();
@@ -71,30 +72,31 @@ impl Descriptors {
             if !file.is_file() {
                 return Err(Error::NoFile { file: file.clone() });
             }
-            compiler.open_file(file).map_err(wrong)?;
+            compiler.open_file(file).map_err(to_error)?;
         }
         let sources = compiler.files().filter_map(|file| file.path().map(Path::to_owned)).collect();
 
-        let unreadable = |error: prost::DecodeError| Error::Generate(error.into());
-        let mut set = EncodedSet::default();
-        let mut all = EncodedSet::default();
+        let decode_error = |error: prost::DecodeError| Error::Generate(error.into());
+        let mut with_own_services = EncodedSet::default();
+        let mut with_all_services = EncodedSet::default();
         for file in compiler.descriptor_pool().files() {
+            // Only the module's own files keep their comments and source locations.
             let encoded = file.encode_to_vec();
             if own.iter().any(|name| name == file.name()) {
-                all.file.push(encoded.clone());
-                set.file.push(encoded);
+                with_all_services.file.push(encoded.clone());
+                with_own_services.file.push(encoded);
             } else {
-                all.file.push(without(&encoded, &["source_code_info"]).map_err(unreadable)?);
-                set.file.push(without(&encoded, &["source_code_info", "service"]).map_err(unreadable)?);
+                with_all_services.file.push(without(&encoded, &["source_code_info"]).map_err(decode_error)?);
+                with_own_services.file.push(without(&encoded, &["source_code_info", "service"]).map_err(decode_error)?);
             }
         }
-        let encoded = set.encode_to_vec();
-        let files = FileDescriptorSet::decode(encoded.as_slice()).map_err(unreadable)?;
-        Ok(Self { encoded, with_imported_services: all.encode_to_vec(), files, own, sources })
+        let encoded = with_own_services.encode_to_vec();
+        let files = FileDescriptorSet::decode(encoded.as_slice()).map_err(decode_error)?;
+        Ok(Self { encoded, with_imported_services: with_all_services.encode_to_vec(), files, own, sources })
     }
 }
 
-/// Removes fields from the descriptor of an imported file. Its messages belong to the module.
+/// Returns an encoded file descriptor without the descriptor's fields that have these names, such as `service`.
 fn without(file: &[u8], fields: &[&str]) -> Result<Vec<u8>, prost::DecodeError> {
     // Do not decode it as a `FileDescriptorProto`, which would lose options that prost does not know.
     let mut file = DynamicMessage::decode(FileDescriptorProto::default().descriptor(), file)?;
@@ -125,14 +127,14 @@ fn explain(error: &protox::Error, includes: &[PathBuf]) -> Error {
 fn has_edition(text: &str) -> bool {
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
     loop {
-        let comment = if rest.starts_with("//") {
+        let comment_end = if rest.starts_with("//") {
             "\n"
         } else if rest.starts_with("/*") {
             "*/"
         } else {
             return rest.strip_prefix("edition").is_some_and(|rest| rest.trim_start().starts_with('='));
         };
-        let Some((_, after)) = rest.split_once(comment) else { return false };
+        let Some((_, after)) = rest.split_once(comment_end) else { return false };
         rest = after.trim_start();
     }
 }

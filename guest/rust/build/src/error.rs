@@ -6,8 +6,8 @@ use std::{
     path::PathBuf,
 };
 
-/// Why no Rust code was generated. `Debug` also shows the message and its causes, because cargo shows a build script's error in that
-/// form.
+/// Why no Rust code was generated. `Debug` also shows the message and its causes, because cargo shows a build script's
+/// error in that form.
 #[derive(thiserror::Error)]
 pub enum Error {
     /// The environment has no `OUT_DIR`, because the program was not run by cargo.

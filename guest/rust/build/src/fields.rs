@@ -28,6 +28,8 @@ pub fn make_fields_distinct(files: &mut [FileDescriptorProto]) {
     }
 }
 
+/// Renames the fields of these messages and of their nested messages until no two fields of one message claim the same
+/// Rust name. The names of oneofs are reserved first; after that, the earlier field keeps its name.
 fn make_distinct(messages: &mut [DescriptorProto], is_proto2: bool) {
     for message in messages {
         make_distinct(&mut message.nested_type, is_proto2);
@@ -48,12 +50,13 @@ fn make_distinct(messages: &mut [DescriptorProto], is_proto2: bool) {
     }
 }
 
-/// The index of the oneof that a field belongs to. An `optional` field has one only in its descriptor.
+/// The index of the oneof that a field belongs to. The compiler wraps each `optional` field of proto3 in a synthetic
+/// oneof, for which prost generates no code, so such a field has `None`.
 fn oneof_of(field: &FieldDescriptorProto) -> Option<i32> {
-    field.oneof_index.filter(|_| !field.proto3_optional())
+    if field.proto3_optional() { None } else { field.oneof_index }
 }
 
-/// The ends of the type names of the maps whose values are enums.
+/// For each map whose values are enums, the suffix of its entry type's full name, such as `.ColorsEntry`.
 fn enum_maps(nested: &[DescriptorProto]) -> Vec<String> {
     let entries = nested.iter().filter(|entry| entry.options.as_ref().is_some_and(|options| options.map_entry()));
     let of_enums = entries.filter(|entry| entry.field.iter().any(|field| field.r#type() == Type::Enum));

@@ -1,4 +1,5 @@
-//! The Rust code of a service: a trait with its methods, and a type that dispatches by method name and has constants for calls.
+//! The Rust code of a service: a trait with its methods, and a type that dispatches by method name and has constants
+//! for calls.
 //!
 //! All names have full paths, because a message may be called `Option` or `Result`. The type parameter has a name that
 //! no service can have.
@@ -15,10 +16,11 @@ use crate::service::{StreamFields, dispatcher, is_query};
 /// File name of the module's descriptors, next to the Rust code.
 pub(crate) const DESCRIPTORS_FILE: &str = "telegraft-descriptors.bin";
 
-/// What the line that names a handler begins with, and the number of blanks after the name. `telegraft module build` finds the
-/// line in the module, and writes the handler's place into the blanks.
+/// What the line that names a handler begins with, and the number of blanks after the name. `telegraft module build`
+/// finds the line in the module, and writes the handler's place into the blanks.
 pub const HANDLER_LINE: (&str, usize) = ("telegraft:handler\n    at ", 64);
 
+/// Writes the code of each service for prost-build. An imported service gets only the constants for calling it.
 pub(crate) struct Generator {
     /// The package and the name of each service that the module implements.
     pub own: BTreeSet<(String, String)>,
@@ -58,6 +60,7 @@ impl ServiceGenerator for Generator {
     }
 }
 
+/// Writes the trait that a module implements, with one function for each rpc.
 fn write_trait(service: &Service, buf: &mut String) {
     service.comments.append_with_indent(0, buf);
     push(buf, format_args!("///\n/// The methods of `{}.{}`.\n", service.package, service.proto_name));
@@ -79,7 +82,8 @@ fn write_trait(service: &Service, buf: &mut String) {
     buf.push_str("}\n");
 }
 
-fn write_dispatch(service: &Service, services: usize, buf: &mut String) {
+/// Writes the dispatcher type and its implementation of `telegraft_guest::Service`.
+fn write_dispatch(service: &Service, service_count: usize, buf: &mut String) {
     let name = &service.name;
     let dispatcher = dispatcher(&service.name);
     push(
@@ -89,7 +93,7 @@ fn write_dispatch(service: &Service, services: usize, buf: &mut String) {
              pub struct {dispatcher};\n\
              impl<M_: {name}> ::telegraft_guest::Service<M_> for {dispatcher} {{\n    \
              const FILE_DESCRIPTOR_SET: &'static [u8] = FILE_DESCRIPTOR_SET;\n    \
-             const SERVICES: usize = {services};\n"
+             const SERVICES: usize = {service_count};\n"
         ),
     );
     write_function(service, buf, "apply", "command", "Command", |method| !is_read(method));
@@ -142,6 +146,10 @@ fn constant(method: &Method) -> String {
     method.name.trim_start_matches("r#").to_ascii_uppercase()
 }
 
+/// Writes one function of the dispatcher, which matches on a method's full name and calls the module's handler.
+///
+/// `function` is the generated function's name, `call` and `context` are the name and the type of its first parameter,
+/// and `is_included` selects the methods that it dispatches.
 fn write_function(
     service: &Service,
     buf: &mut String,
@@ -190,7 +198,7 @@ fn is_read(method: &Method) -> bool {
     method.server_streaming || is_query(Some(&method.options))
 }
 
-/// Appends a line. Writing into a string cannot fail.
+/// Appends formatted text. Writing into a string cannot fail.
 fn push(buf: &mut String, text: std::fmt::Arguments<'_>) {
     let _ = buf.write_fmt(text);
 }

@@ -89,8 +89,8 @@ impl Builder {
         self
     }
 
-    /// Adds the .proto file of a module that this one calls, as if it were imported. Two modules cannot import each other. The file
-    /// must be in one of the included folders, if there are any.
+    /// Adds the .proto file of a module that this one calls, as if it were imported. Two modules cannot import each
+    /// other. The file must be in one of the included folders, if there are any.
     #[must_use]
     pub fn calling(mut self, file: impl Into<PathBuf>) -> Self {
         self.called.push(file.into());
@@ -126,7 +126,8 @@ impl Builder {
         Ok(self.checked(&files)?.encoded)
     }
 
-    /// Like [`Builder::describe`], with the services of imported files too. They give calls of other machines their types.
+    /// Like [`Builder::describe`], with the services of imported files too. They give calls of other machines their
+    /// types.
     ///
     /// # Errors
     ///
@@ -153,6 +154,7 @@ impl Builder {
         Ok(descriptors)
     }
 
+    /// Writes the descriptors, and one Rust file for each protobuf package, into the output folder.
     fn run(self, files: &[&Path]) -> Result<(), Error> {
         let out = match &self.out {
             Some(folder) => folder.clone(),

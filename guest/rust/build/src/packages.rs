@@ -75,9 +75,9 @@ struct Folder<'a> {
 impl Folder<'_> {
     fn write(&self, text: &mut String) {
         text.push_str(self.code);
-        for (name, folder) in &self.folders {
+        for (name, child) in &self.folders {
             let _ = writeln!(text, "pub mod {name} {{");
-            folder.write(text);
+            child.write(text);
             text.push_str("}\n");
         }
     }

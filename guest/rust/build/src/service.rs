@@ -24,12 +24,12 @@ pub(crate) fn check(descriptors: &Descriptors) -> Result<(), Error> {
             return Err(wrong(file, what));
         }
     }
-    let mut found = false;
+    let mut has_service = false;
     for (file, service) in services(&descriptors.files) {
-        found = true;
+        has_service = true;
         check_methods(&descriptors.files, service, &full_name(file, service)).map_err(|what| wrong(file, what))?;
     }
-    if found {
+    if has_service {
         return Ok(());
     }
     let what = "there is no service: a module's methods are the rpcs of one, as in `service Polls { rpc Vote(VoteRequest) \
@@ -87,8 +87,10 @@ pub(crate) fn names(files: &FileDescriptorSet) -> BTreeSet<(String, String)> {
     services(files).map(|(file, service)| (file.package().to_owned(), service.name().to_owned())).collect()
 }
 
-/// The descriptors with those services and methods of imported files that get a name of their own in Rust. The module may use
-/// only the messages of such a file, so the others are no error.
+/// Returns the descriptors with the services of imported files, so that the module can call them.
+///
+/// An imported service or method is left out if its Rust name is taken or does not begin with a letter. That is not an
+/// error, because the module may have imported the file only for its messages.
 pub(crate) fn with_callable(descriptors: &Descriptors) -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut taken = BTreeSet::new();
     for file in &descriptors.files.file {
@@ -188,6 +190,8 @@ fn find_message<'a>(files: &'a FileDescriptorSet, name: &str) -> Option<&'a Desc
     })
 }
 
+/// Rejects a service if two of its methods, or its generated types and a message or enum of its package, would have the
+/// same name in Rust. The error is the message for the author.
 fn check_names(
     files: &FileDescriptorSet,
     file: &FileDescriptorProto,

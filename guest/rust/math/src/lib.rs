@@ -1,5 +1,6 @@
 //! SQLite's mathematical functions (<https://www.sqlite.org/lang_mathfunc.html>), for hosts and for the native tests of
-//! modules. SQLite calls the C library, which is not the same on every computer, so the crate `libm` computes them here.
+//! modules. SQLite calls the C library, which is not the same on every computer, so the crate `libm` computes them
+//! here.
 //!
 //! `libm` chooses instructions by processor only for operations of which IEEE 754 defines every bit (the square root,
 //! the fused multiply-add). So results depend neither on the processor nor on which of the crate's features are
@@ -88,8 +89,8 @@ impl Formula {
         }
     }
 
-    /// Computes the result; `None` is NULL. `argument` returns the argument at a position, `None` if it is not a number.
-    /// It is called once for each argument, in their order.
+    /// Computes the result; `None` is NULL. `argument` returns the argument at a position, `None` if it is not a
+    /// number. It is called once for each argument, in their order.
     ///
     /// # Errors
     ///

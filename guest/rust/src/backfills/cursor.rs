@@ -1,5 +1,5 @@
-//! Which rows a step of a backfill gets. The table `telegraft_backfill_keys` has the keys that mark them, so that no key
-//! passes through the module, and every step has the same statements.
+//! Which rows a step of a backfill gets. The table `telegraft_backfill_keys` has the keys that mark them, so that no
+//! key passes through the module, and every step has the same statements.
 //!
 //! | mark | key |
 //! |---|---|
@@ -16,8 +16,9 @@ pub(super) struct Cursor<'a> {
     table: &'static str,
     /// The columns of the key, each with the table's name.
     columns: Vec<String>,
-    /// The same with commas, and the columns that hold them in the table of marks.
+    /// `columns`, joined with commas.
     key: String,
+    /// The columns that hold a key in the table of marks: `k0, k1, …`.
     stored: String,
 }
 
@@ -48,7 +49,8 @@ impl<'a> Cursor<'a> {
         self.copy("first", "from")
     }
 
-    /// Makes the next `rows` the batch, or all that are left. Returns their number.
+    /// Makes the next `rows` rows the current batch, or all remaining rows if there are fewer. Returns the batch's
+    /// size.
     pub(super) fn select(&self, rows: u32) -> Result<u64, Failure> {
         let Self { command, table, key, .. } = self;
         let from = self.compared(">=", "from");
@@ -82,7 +84,10 @@ impl<'a> Cursor<'a> {
         self.mark("from", &format!("WHERE {after} AND {last} ORDER BY {} LIMIT 1", self.key))
     }
 
-    /// The `+` removes the affinity of a mark's columns. With one, SQLite would seek only by the key's first column.
+    /// A SQL condition that compares a row's key with the key at `mark`.
+    ///
+    /// The unary `+` removes the affinity of the mark's columns. With an affinity, SQLite would seek only by the key's
+    /// first column.
     fn compared(&self, operator: &str, mark: &str) -> String {
         let values = self.stored.replace('k', "+k");
         format!("({}) {operator} (SELECT {values} FROM {KEYS} WHERE mark = '{mark}')", self.key)

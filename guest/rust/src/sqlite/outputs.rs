@@ -78,9 +78,10 @@ impl Outputs {
     }
 }
 
-/// The request with which the store checks an output. What undoes an output has the same rules.
+/// The name and the arguments of the request with which the store validates an output. `unfollow` is validated like
+/// `follow`, and canceling an alarm like setting it, because they have the same rules.
 pub(super) fn check<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
-    let beginning = |callback: Option<Callback<'a>>| match callback {
+    let callback_arguments = |callback: Option<Callback<'a>>| match callback {
         Some(Callback(handler, value)) => vec![Param::Text(handler), Param::Blob(value)],
         None => vec![Param::Null, Param::Blob(&[])],
     };
@@ -93,7 +94,7 @@ pub(super) fn check<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
         Output::CancelAlarm { name } => ("set-alarm", vec![Param::Text(name), Param::Blob(&[])]),
         Output::Http { request: HttpRequest { method, url, headers, body, timeout, .. }, callback } => {
             let timeout_ms = i64::try_from(timeout.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX);
-            let mut arguments = beginning(callback);
+            let mut arguments = callback_arguments(callback);
             arguments.extend([Param::Text(method), Param::Text(url), Param::Blob(body), Param::Integer(timeout_ms)]);
             for Header { name, value, secret } in headers {
                 arguments.extend([
@@ -105,7 +106,7 @@ pub(super) fn check<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
             ("http", arguments)
         }
         Output::Write { machine, method, request, callback } => {
-            let mut arguments = beginning(callback);
+            let mut arguments = callback_arguments(callback);
             arguments.extend([Param::Text(machine), Param::Text(method), Param::Blob(request)]);
             ("write", arguments)
         }

@@ -1,5 +1,5 @@
-//! The child process `telegraft module store`, which has all stores of this process. The crate `telegraft-store` describes its
-//! requests and their bytes.
+//! The child process `telegraft module store`, which has all stores of this process. The crate `telegraft-store`
+//! describes its requests and their bytes.
 
 use std::{
     env,
@@ -15,7 +15,7 @@ use crate::{Failure, Param, StoreError, Value};
 const REQUEST_BYTES_MAX: usize = 128 << 20;
 const REPLY_BYTES_MAX: usize = 511 << 20;
 
-/// It ends by itself when this process does.
+/// The running child, if there is one. The child exits by itself when this process does.
 static CHILD: Mutex<Option<Child>> = Mutex::new(None);
 
 /// Why a request has no result.
@@ -59,6 +59,7 @@ pub(super) fn ask(name: &str, store: i64, arguments: &[Param<'_>]) -> Result<Vec
     })?;
     Err(match reply.as_slice() {
         [Value::Text(status), ..] if status == "ok" => return Ok(reply.split_off(1)),
+        // The number is a gRPC status code.
         [_, Value::Text(why), Value::Integer(code)] => Refusal::Ended(match code {
             3 => Failure::invalid_argument(why),
             8 => Failure::resource_exhausted(why),
@@ -79,16 +80,17 @@ pub(super) fn ask(name: &str, store: i64, arguments: &[Param<'_>]) -> Result<Vec
 
 /// The program in TELEGRAFT_BIN, or one that cargo has built with the test, or that on the PATH.
 fn program() -> PathBuf {
-    let named = env::var_os("TELEGRAFT_BIN").filter(|name| !name.is_empty()).map(PathBuf::from);
+    let configured = env::var_os("TELEGRAFT_BIN").filter(|name| !name.is_empty()).map(PathBuf::from);
     let built = || {
-        let own = env::current_exe().ok()?;
-        let folder = own.parent().filter(|folder| folder.ends_with("deps"))?;
+        let test_program = env::current_exe().ok()?;
+        let folder = test_program.parent().filter(|folder| folder.ends_with("deps"))?;
         Some(folder.with_file_name("telegraft")).filter(|file| file.is_file())
     };
-    named.or_else(built).unwrap_or_else(|| PathBuf::from("telegraft"))
+    configured.or_else(built).unwrap_or_else(|| PathBuf::from("telegraft"))
 }
 
-/// After a failure, the next request starts another child, so that tests with new stores can still pass.
+/// Sends an encoded request to the child, which it starts if necessary, and returns the decoded reply. After a failure
+/// the child is killed, and the next request starts another one, so that tests with new stores can still pass.
 fn exchange(request: &[u8]) -> io::Result<Vec<Value>> {
     let mut slot = CHILD.lock().unwrap_or_else(PoisonError::into_inner);
     let start =
@@ -104,6 +106,7 @@ fn exchange(request: &[u8]) -> io::Result<Vec<Value>> {
     reply
 }
 
+/// Writes a request and reads its reply. Each is preceded by its length, in four big-endian bytes.
 fn exchange_with(child: &mut Child, request: &[u8]) -> io::Result<Vec<Value>> {
     let Child { stdin: Some(input), stdout: Some(output), .. } = child else {
         return Err(io::ErrorKind::BrokenPipe.into());
@@ -120,6 +123,7 @@ fn exchange_with(child: &mut Child, request: &[u8]) -> io::Result<Vec<Value>> {
     decode(&reply).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
+/// Appends a value: a tag for its type, the length if it is a text or a blob, and the content.
 fn encode(value: &Param<'_>, request: &mut Vec<u8>) {
     let (tag, content): (u8, &[u8]) = match *value {
         Param::Null => (0, &[]),
@@ -135,6 +139,7 @@ fn encode(value: &Param<'_>, request: &mut Vec<u8>) {
     request.extend_from_slice(content);
 }
 
+/// Decodes values in the format of [`encode`]; `None` if the bytes are malformed.
 fn decode(mut bytes: &[u8]) -> Option<Vec<Value>> {
     let mut values = Vec::new();
     while let Some(&tag) = bytes.split_off_first() {

@@ -1,4 +1,5 @@
-//! What a [`TestMachine`](super::TestMachine) keeps of its calls: those without a result, and those whose handler has failed.
+//! What a [`TestMachine`](super::TestMachine) keeps of its calls: those without a result, and those whose handler has
+//! failed.
 
 use std::collections::BTreeMap;
 

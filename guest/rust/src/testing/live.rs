@@ -21,7 +21,8 @@ use crate::{
 const FIRST_PAUSE_US: u64 = 1_000_000;
 const ATTEMPTS_MAX: u32 = 10;
 
-/// When an alarm or a handler runs again that has failed at `time_us`, and `failures` times in all; `None` if it is parked.
+/// When an alarm or a handler runs again that has failed at `time_us`, and `failures` times in all; `None` if it is
+/// parked.
 pub(super) fn next_attempt_us(time_us: u64, failures: u32) -> Option<u64> {
     (failures < ATTEMPTS_MAX).then(|| time_us.saturating_add(FIRST_PAUSE_US << (failures - 1)))
 }
@@ -59,8 +60,9 @@ pub struct Subscriber<Item> {
     position_field: u32,
     topics: BTreeSet<String>,
     prefixes: Vec<String>,
-    /// The call that has begun it, and the entry after which that was last answered.
+    /// The call that has started the subscription. A recheck repeats it.
     pub(super) asked: Asked,
+    /// The index of the entry after which that call was last answered. Rechecks up to this entry are already covered.
     checked: u64,
     pub(super) failure: Option<Failure>,
     item: PhantomData<Item>,
@@ -102,7 +104,8 @@ pub(super) struct Live {
 }
 
 impl Live {
-    /// Keeps the outputs of an entry that has succeeded. As on a host, an alarm for a past time is due at the entry's time.
+    /// Keeps the outputs of an entry that has succeeded. As on a host, an alarm for a past time is due at the entry's
+    /// time.
     pub(super) fn commit(&mut self, index: u64, time_us: u64, outputs: Outputs) {
         self.emitted.extend((0..).map(|number| (index, number)).zip(outputs.emitted));
         for (name, alarm) in outputs.alarms {
@@ -132,12 +135,11 @@ impl Live {
         selection: &Selection,
         index: u64,
     ) -> Result<Subscriber<Item>, Failure> {
-        let (after_field, position_field) = stream.fields;
-        let after = text_field(&asked.request, after_field).unwrap_or_default();
+        let after = text_field(&asked.request, stream.after_field).unwrap_or_default();
         let position = if after.is_empty() { Some((index, u32::MAX)) } else { parse(&after) };
         let mut subscriber = Subscriber {
             position: position.ok_or_else(|| Failure::invalid_argument(format!("{after:?} is not a position")))?,
-            position_field,
+            position_field: stream.position_field,
             topics: BTreeSet::new(),
             prefixes: Vec::new(),
             asked,
@@ -149,7 +151,8 @@ impl Live {
         Ok(subscriber)
     }
 
-    /// Gives a subscriber the topics that it had at its position, from the selection after the entry `index`.
+    /// Gives a subscriber the topics that it had at its position. `selection` is the one after the entry `index`, so
+    /// this undoes each later `follow` and `unfollow`, the newest first.
     fn select<Item>(&self, subscriber: &mut Subscriber<Item>, selection: &Selection, index: u64) {
         let method = subscriber.asked.method;
         let topic = |key: &String| format!("{method}/{key}");
@@ -165,10 +168,15 @@ impl Live {
         }
     }
 
+    /// Moves a subscriber past all events after its position, and returns the messages that it selects.
+    ///
+    /// At a recheck of one of its topics, `reselect` calls the streaming method again, on the state after the newest
+    /// entry `index`. If that call fails, the subscription ends there.
     pub(super) fn receive<Item: Message + Default>(
         &self,
         subscriber: &mut Subscriber<Item>,
-        (index, ask): (u64, impl Fn(&Asked) -> Result<Selection, Failure>),
+        index: u64,
+        reselect: impl Fn(&Asked) -> Result<Selection, Failure>,
     ) -> Result<Vec<Item>, prost::DecodeError> {
         let mut items = Vec::new();
         for (position, emitted) in self.after(subscriber.position) {
@@ -180,7 +188,7 @@ impl Live {
                 Emitted::Link { topic, other, .. }
                     if other == RECHECK && subscriber.selects(topic) && subscriber.checked < position.0 =>
                 {
-                    match ask(&subscriber.asked) {
+                    match reselect(&subscriber.asked) {
                         Ok(selection) => self.select(subscriber, &selection, index),
                         Err(failure) => subscriber.failure = Some(failure),
                     }
@@ -229,10 +237,12 @@ impl Live {
     }
 }
 
-fn text((index, number): Position) -> String {
+fn text(position: Position) -> String {
+    let (index, number) = position;
     format!("{index}.{number}")
 }
 
+/// Parses "12.0", or "12" for the end of entry 12.
 fn parse(position: &str) -> Option<Position> {
     match position.split_once('.') {
         Some((index, number)) => Some((index.parse().ok()?, number.parse().ok()?)),

@@ -75,19 +75,23 @@ impl Function {
     }
 }
 
+/// The arguments of one call of a SQL function.
 struct Call<'c> {
     context: &'c Context<'c>,
     engine: Rules,
-    /// Whether the first argument stands last, after that of [`LIFT`].
+    /// Whether this is a `*_of` variant (see `long.rs`). Its logical first argument is passed last, after an additional
+    /// argument with the result of [`LIFT`].
     is_lifted: bool,
 }
 
 impl Call<'_> {
+    /// The number of logical arguments, without that of [`LIFT`].
     fn len(&self) -> usize {
         self.context.len().saturating_sub(self.is_lifted.into())
     }
 
-    /// Where an argument stands; `None` if it is missing.
+    /// The position in the SQL call of the logical argument `at`; `None` if it is missing. In a lifted call, argument 0
+    /// is the last one, and all others are one position earlier.
     fn place(&self, at: usize) -> Option<usize> {
         (at < self.len()).then(|| at.checked_sub(self.is_lifted.into()).unwrap_or(self.len()))
     }
@@ -101,11 +105,13 @@ fn bytes<'c>(call: &'c Call<'_>, at: usize) -> &'c [u8] {
     call.value(at).and_then(|value| value.as_bytes().ok()).unwrap_or_default()
 }
 
+/// The SQL steps of a function that splits its arguments into words, in proportion to their bytes.
 fn splitting(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 2 } else { 8 };
     (0..call.len()).map(|at| bytes(call, at).len() as u64).sum::<u64>() / bytes_per_step
 }
 
+/// The SQL steps of `text_rank`, which scans the row's words once for each line of the query.
 fn searching(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 64 } else { 512 };
     let words = bytes(call, 0);
@@ -114,7 +120,8 @@ fn searching(call: &Call<'_>) -> u64 {
     (lines as u64 * words.len() as u64 + query.len() as u64) / bytes_per_step + lines as u64
 }
 
-/// A snippet splits its text, and searches it for each line of the query. The default limit suffices for 20 of the longest.
+/// The SQL steps of `text_snippet`, which splits its text and scans it for each line of the query. The default limit of
+/// steps suffices for 20 snippets of the longest text.
 fn marking(call: &Call<'_>) -> u64 {
     if call.engine == Rules::First {
         return 2 * splitting(call);
@@ -136,6 +143,7 @@ fn text<'c>(call: &'c Call<'_>, at: usize) -> Cow<'c, str> {
     }
 }
 
+/// The longest prefix of `text` that has at most `bytes` bytes and ends at a character boundary.
 fn head(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
@@ -143,12 +151,12 @@ fn head(text: &str, bytes: usize) -> &str {
 /// `text_words(column, …)`: the words of a row.
 fn words(call: &Call<'_>, rules: Rules) -> Result<Value> {
     let mut words = String::new();
-    let mut left = TEXT_BYTES_MAX;
+    let mut bytes_left = TEXT_BYTES_MAX;
     for at in 0..call.len() {
         words.push_str(if at == 0 { " " } else { "\n " });
         let text = text(call, at);
-        split_with_variants(head(&text, left), rules, |word| words.extend([&word.text, " "]));
-        left = left.saturating_sub(text.len());
+        split_with_variants(head(&text, bytes_left), rules, |word| words.extend([&word.text, " "]));
+        bytes_left = bytes_left.saturating_sub(text.len());
     }
     if call.engine == Rules::Latest {
         words.truncate(indexed_bytes(&words));
@@ -161,7 +169,8 @@ fn keys(call: &Call<'_>) -> Result<Value> {
     Ok(Value::Text(list(&Vec::from_iter(distinct(&text(call, 0))))))
 }
 
-/// `text_query(search, mode)`: the query for these two arguments, of which the first is at this place.
+/// `text_query(search, mode)`: converts a user's search to a query. The search is the argument `at`, and the mode the
+/// next.
 fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
     let mode = text(call, at + 1);
     if !matches!(&*mode, "" | "words" | "prefix" | "phrase") {
@@ -171,13 +180,14 @@ fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
     let mut count = 0;
     split(head(&text(call, at), TEXT_BYTES_MAX), rules, |word| {
         count += 1;
-        let before = match count {
+        // A word continues the previous line if a row must have both in sequence. Otherwise it begins a new line.
+        let separator = match count {
             1 => " ",
             _ if word.is_joined || mode == "phrase" => "",
             _ => "\n ",
         };
         if count <= QUERY_WORDS_MAX {
-            query.extend([before, &word.text, " "]);
+            query.extend([separator, &word.text, " "]);
         }
     });
     if mode == "prefix" {
@@ -186,7 +196,8 @@ fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
     Ok(query)
 }
 
-/// `text_terms(query)`: for each word of a query, the first and the last key of the index that it stands for, as a JSON object.
+/// `text_terms(query)`: for each word of a query, the first and the last key of the index that it stands for, as a JSON
+/// object.
 fn terms(call: &Call<'_>) -> Result<Value> {
     let query = text(call, 0);
     let range = |word: &str| match word.strip_suffix(' ') {
@@ -197,8 +208,8 @@ fn terms(call: &Call<'_>) -> Result<Value> {
     Ok(Value::Text(format!("{{{}}}", words.take(QUERY_WORDS_MAX).map(range).collect::<Vec<_>>().join(","))))
 }
 
-/// `text_rank(words, query)`: NULL unless the row matches. Like BM25, a repetition counts less each time, and less in a long
-/// text. It uses no statistics of the table, which would tell of rows that the caller may not see.
+/// `text_rank(words, query)`: NULL unless the row matches. Like BM25, a repetition counts less each time, and less in a
+/// long text. It uses no statistics of the table, which would tell of rows that the caller may not see.
 fn rank(call: &Call<'_>) -> Result<Value> {
     let words = text(call, 0);
     let query = text(call, 1);
@@ -217,21 +228,28 @@ fn rank(call: &Call<'_>) -> Result<Value> {
     Ok(Value::Real(rank))
 }
 
-/// `text_snippet(text, search, mode, words)`: a JSON array with pieces of the text, of which every second was found.
+/// `text_snippet(text, search, mode, words)`: an excerpt of about `words` words around the first match, as a JSON
+/// array. Its pieces alternate between other text and matches, beginning with other text: `["…the ", "cat", " sat"]`.
 fn snippet(call: &Call<'_>) -> Result<Value> {
     let text = text(call, 0);
     let query = query(call, 1, call.engine)?;
-    let wanted: Option<u32> = call.place(3).map_or(Ok(None), |place| call.context.get(place))?;
-    let wanted = wanted.map_or(SNIPPET_WORDS, |wanted| wanted.max(1) as usize);
+    let word_count: Option<u32> = call.place(3).map_or(Ok(None), |place| call.context.get(place))?;
+    let word_count = word_count.map_or(SNIPPET_WORDS, |word_count| word_count.max(1) as usize);
     let text = head(&text, TEXT_BYTES_MAX);
     let places = found_in(text, &query, call.engine);
     let bytes_max = if call.engine == Rules::First { usize::MAX } else { STRETCH_BYTES_MAX };
-    let first = places.iter().position(|(_, is_found)| *is_found).unwrap_or(0);
-    let from = first.saturating_sub(wanted / 4).min(places.len().saturating_sub(wanted));
-    let shown = &places[from..places.len().min(from + wanted)];
+    let first_match = places.iter().position(|(_, is_found)| *is_found).unwrap_or(0);
+    // A quarter of the shown words precede the first match, or more if the match is near the end of the text.
+    let from = first_match.saturating_sub(word_count / 4).min(places.len().saturating_sub(word_count));
+    let shown = &places[from..places.len().min(from + word_count)];
     let is_cut = from + shown.len() < places.len();
 
-    let mut at = shown.first().filter(|_| from > 0).map_or(0, |(place, _)| place.start);
+    // `at` is the offset up to which the text has been copied. An excerpt from the first word on includes what precedes
+    // it.
+    let mut at = match shown.first() {
+        Some((place, _)) if from > 0 => place.start,
+        _ => 0,
+    };
     let mut pieces = vec![String::from(if from > 0 { "…" } else { "" })];
     let mut was_found = false;
     for (place, is_found) in shown {
@@ -246,14 +264,15 @@ fn snippet(call: &Call<'_>) -> Result<Value> {
             pieces.push(String::new());
         }
         append(&mut pieces, &text[start..end], bytes_max);
-        (at, was_found) = (end, *is_found);
+        at = end;
+        was_found = *is_found;
     }
     pieces.extend(was_found.then(String::new));
     append(&mut pieces, if is_cut { "…" } else { &text[at..] }, bytes_max);
     Ok(Value::Text(format!("[\"{}\"]", pieces.join("\",\""))))
 }
 
-/// The place of each word of a text, and whether it is a part of a query's line.
+/// The byte range of each word of a text, and whether the word is part of a match of some line of the query.
 fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> {
     let mut words = String::from(" ");
     let mut starts = Vec::new();
@@ -275,7 +294,8 @@ fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> 
             places[within].iter_mut().for_each(|(_, is_found)| *is_found = true);
         }
     }
-    // The variants follow the first empty word. Each stands for the words within its place.
+    // Variants (a word without its apostrophes, such as "dont") follow the first empty word. If a variant matches, the
+    // words within its range ("don" and "t") are marked.
     let variants = places.split_off(places.iter().position(|(place, _)| place.is_empty()).unwrap_or(places.len()));
     for (variant, _) in variants.iter().filter(|(_, is_found)| *is_found) {
         let [first, end] = [variant.start, variant.end].map(|at| places.partition_point(|(place, _)| place.start < at));
@@ -284,7 +304,8 @@ fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> 
     places
 }
 
-/// Adds the first bytes of a text to the last piece, as JSON has it.
+/// Appends `text` to the last piece, escaped for JSON. A text of more than `bytes_max` is cut, and ends with an
+/// ellipsis.
 fn append(pieces: &mut [String], text: &str, bytes_max: usize) {
     let Some(piece) = pieces.last_mut() else { return };
     for character in head(text, bytes_max).chars().chain((text.len() > bytes_max).then_some('…')) {

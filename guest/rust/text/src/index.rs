@@ -6,8 +6,8 @@
 //! | the table `NAME_words` | each word with its rows. Two triggers on `NAME_rows` maintain it |
 //! | the view `NAME` | the keys of all rows. An UPDATE of it indexes these rows |
 //!
-//! The triggers on the indexed table read the row again, because a trigger of the module may have changed it before they run.
-//! The function that they call for its words tells the rules of the index.
+//! The triggers on the indexed table read the row again, because a trigger of the module may have changed it before
+//! they run. The function that they call for its words tells the rules of the index.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +57,8 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Runs them all. After an error that the module `may_handle`, undoes those that have run.
+    /// Runs the statements in order, and stops at the first error. If the module `may_handle` that error and go on, the
+    /// objects that the earlier statements have created are removed first.
     ///
     /// # Errors
     ///
@@ -65,7 +66,9 @@ impl Changes {
     pub fn run<E>(&self, mut run: impl FnMut(&str) -> Result<(), E>, may_handle: impl Fn(&E) -> bool) -> Result<(), E> {
         for (done, sql) in self.statements.iter().enumerate() {
             if let Err(error) = run(sql) {
-                self.undo.iter().filter(|_| done > 0 && may_handle(&error)).try_for_each(|sql| run(sql))?;
+                if done > 0 && may_handle(&error) {
+                    self.undo.iter().try_for_each(|sql| run(sql))?;
+                }
                 return Err(error);
             }
         }
@@ -79,10 +82,12 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
     let Some(verb) = tokens.next().filter(|verb| verb.is("create") || verb.is("drop")) else { return Ok(None) };
     let Some(kind) = tokens.next() else { return Ok(None) };
     if verb.is("drop") && (kind.is("table") || kind.is("index")) {
+        // The longest valid rest, `IF EXISTS main . name ;`, has six tokens. A seventh shows that there are too many.
         let name = dropped(&tokens.take(7).collect::<Vec<_>>()).unwrap_or_default();
         if kind.is("index") {
             return check_unused(conn, &name).map(|()| None);
         }
+        // Dropping a table first drops its text indexes. A table without any needs no rewriting.
         let mut statements: Vec<String> = of_table(conn, &name)?.iter().flat_map(|index| removal(index)).collect();
         statements.push(sql.to_owned());
         return Ok((statements.len() > 1).then_some(Changes { statements, undo: Vec::new() }));
@@ -92,15 +97,15 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
     }
     let mut all: Vec<Token<'_>> = tokens.collect();
     all.pop_if(|last| last.is(";"));
-    let condition = if verb.is("create") { &["if", "not", "exists"][..] } else { &["if", "exists"] };
-    let is_optional = all.len() > condition.len() && condition.iter().zip(&all).all(|(word, token)| token.is(word));
-    let (name, rest) = all[if is_optional { condition.len() } else { 0 }..].split_first().ok_or_else(usage)?;
+    let if_clause = if verb.is("create") { &["if", "not", "exists"][..] } else { &["if", "exists"] };
+    let has_if_clause = all.len() > if_clause.len() && if_clause.iter().zip(&all).all(|(word, token)| token.is(word));
+    let (name, rest) = all[if has_if_clause { if_clause.len() } else { 0 }..].split_first().ok_or_else(usage)?;
     let name = name.name().ok_or_else(usage)?;
     let statements = match (verb.is("create"), exists(conn, &name)?) {
         (false, _) if !rest.is_empty() => return Err(usage()),
         (true, false) => return Index::declared(conn, name, rest, rules)?.changes(conn).map(Some),
         (false, true) => removal(&name),
-        _ if is_optional => Vec::new(),
+        _ if has_if_clause => Vec::new(),
         (true, true) => return Err(Error::Invalid(format!("the text index {name} exists already"))),
         (false, false) => return Err(Error::Invalid(format!("no such text index: {name}"))),
     };
@@ -110,8 +115,8 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
 /// The name in what follows DROP TABLE or DROP INDEX.
 fn dropped(tokens: &[Token<'_>]) -> Option<String> {
     let tokens = tokens.split_last().filter(|(last, _)| last.is(";")).map_or(tokens, |(_, before)| before);
-    let is_optional = tokens.len() > 2 && tokens[0].is("if") && tokens[1].is("exists");
-    match &tokens[if is_optional { 2 } else { 0 }..] {
+    let has_if_exists = tokens.len() > 2 && tokens[0].is("if") && tokens[1].is("exists");
+    match &tokens[if has_if_exists { 2 } else { 0 }..] {
         [name] => name.name(),
         [schema, dot, name] if dot.is(".") && schema.name()?.eq_ignore_ascii_case("main") => name.name(),
         _ => None,
@@ -146,6 +151,7 @@ fn check_unused(conn: &Connection, index: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Whether a text index has this name. It is recognized by its trigger `NAME_added`.
 fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
     let sql = "SELECT count(1) > 0 FROM sqlite_schema WHERE name = (?1 || '_added') COLLATE NOCASE AND instr(sql, 'text_keys(')";
     conn.query_row(sql, [name], |row| row.get(0))
@@ -176,13 +182,16 @@ struct Index {
 }
 
 impl Index {
-    /// Reads what follows the index's name.
+    /// Parses `ON table (column, …) [DEFERRED]`, which follows the index's name, and checks it against the schema.
     fn declared(conn: &Connection, name: String, rest: &[Token<'_>], rules: Rules) -> Result<Self, Error> {
         let is_deferred = rest.last().is_some_and(|last| last.is("deferred"));
         let [on, table, open, list @ .., close] = &rest[..rest.len() - usize::from(is_deferred)] else {
             return Err(usage());
         };
-        let table = table.name().filter(|_| on.is("on") && open.is("(") && close.is(")")).ok_or_else(usage)?;
+        if !(on.is("on") && open.is("(") && close.is(")")) {
+            return Err(usage());
+        }
+        let table = table.name().ok_or_else(usage)?;
         let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
         let found: Option<String> = conn.query_row(sql, [&table], |row| row.get(0)).optional()?;
         let table = found.ok_or_else(|| Error::Invalid(format!("no such table: {table}")))?;
@@ -207,12 +216,12 @@ impl Index {
         Ok(Self { name, key: key_of(conn, &table)?, table: quote(&table), columns, is_deferred, rules })
     }
 
-    /// A text for each column of the key, with `between` between them.
+    /// Formats each column of the key with `text`, and joins the results with `between`.
     fn each(&self, between: &str, text: impl Fn(&str) -> String) -> String {
         self.key.iter().map(|(column, _)| text(column)).collect::<Vec<_>>().join(between)
     }
 
-    /// The statement that indexes rows, without its condition.
+    /// The statement that indexes rows, up to and including its `WHERE`. The caller appends the condition.
     fn addition(&self) -> String {
         let rows = quote(&format!("{}_rows", self.name));
         let key = self.each(", ", str::to_owned);
@@ -224,37 +233,43 @@ impl Index {
     fn changes(&self, conn: &Connection) -> Result<Changes, Error> {
         let mut statements = self.creation();
         let mut undo = removal(&self.name);
-        let add = self.addition();
+        let insert = self.addition();
         let table = &self.table;
-        let present =
+        // A deferred index starts empty, so its condition holds for no row. Rows with NULL in the key are never added
+        // here.
+        let condition =
             if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
         if self.is_deferred
             || self.rules == Rules::First
             || !conn.prepare(&format!("SELECT 1 FROM {table}"))?.exists([])?
         {
-            statements.push(format!("{add} {present}"));
+            statements.push(format!("{insert} {condition}"));
             return Ok(Changes { statements, undo });
         }
-        // A statement pays for its longest row in each step. So long rows are listed first, and then read by their keys.
-        let long = quote(&format!("{}_build", self.name));
+        // Each SQL step of a statement is charged by the longest value that the statement has read. So one statement
+        // indexes the short rows. The keys of the long rows are listed in a temporary table, and each group of similar
+        // lengths is indexed by a statement of its own.
+        let long_rows = quote(&format!("{}_build", self.name));
         let key = self.each(", ", str::to_owned);
         let lengths: Vec<_> = self.columns.iter().map(|column| format!("ifnull(octet_length({column}), 0)")).collect();
         let bytes = lengths.join(" + ");
-        let short = LENGTHS[0];
+        let short_bytes_max = LENGTHS[0];
         statements.extend([
-            format!("{add} {present} AND {bytes} < {short}"),
-            format!("CREATE TABLE {long} (rank, {key}, PRIMARY KEY (rank, {key})) WITHOUT ROWID"),
-            format!("INSERT INTO {long} SELECT {bytes}, {key} FROM {table} WHERE {bytes} >= {short} AND {present}"),
+            format!("{insert} {condition} AND {bytes} < {short_bytes_max}"),
+            format!("CREATE TABLE {long_rows} (rank, {key}, PRIMARY KEY (rank, {key})) WITHOUT ROWID"),
+            format!("INSERT INTO {long_rows} SELECT {bytes}, {key} FROM {table} WHERE {bytes} >= {short_bytes_max} AND {condition}"),
         ]);
         for (from, to) in LENGTHS.iter().zip(&LENGTHS[1..]) {
-            statements
-                .push(format!("{add} ({key}) IN (SELECT {key} FROM {long} WHERE rank >= {from} AND rank < {to})"));
+            statements.push(format!(
+                "{insert} ({key}) IN (SELECT {key} FROM {long_rows} WHERE rank >= {from} AND rank < {to})"
+            ));
         }
-        statements.push(format!("DROP TABLE {long}"));
-        undo.push(format!("DROP TABLE IF EXISTS {long}"));
+        statements.push(format!("DROP TABLE {long_rows}"));
+        undo.push(format!("DROP TABLE IF EXISTS {long_rows}"));
         Ok(Changes { statements, undo })
     }
 
+    /// The statements that create the index's tables, its view and its triggers. The top of this file describes them.
     fn creation(&self) -> Vec<String> {
         let Self { table, columns, .. } = self;
         let object = |ending: &str| quote(&format!("{}{ending}", self.name));
@@ -262,13 +277,17 @@ impl Index {
         let rows = object("_rows");
         let words = object("_words");
         let key = self.each(", ", str::to_owned);
-        let declared =
+        let key_declarations =
             self.key.iter().map(|(column, kind)| format!("{column} {kind} NOT NULL, ")).collect::<Vec<_>>().concat();
-        let is = |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));
-        let add = self.addition();
+        let keys_equal =
+            |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));
+        let insert = self.addition();
+        // A trigger that indexes a row again: it deletes and inserts the rows whose key is that of one of the `sides`.
         let trigger = |ending: &str, when: String, sides: &[&str]| {
-            let any = |of: &str| sides.iter().map(|side| is(of, side)).collect::<Vec<_>>().join(" OR ");
-            let body = format!("DELETE FROM {rows} WHERE {}; {add} {};", any(&rows), any(table));
+            let matches_any_side =
+                |of: &str| sides.iter().map(|side| keys_equal(of, side)).collect::<Vec<_>>().join(" OR ");
+            let body =
+                format!("DELETE FROM {rows} WHERE {}; {insert} {};", matches_any_side(&rows), matches_any_side(table));
             format!("CREATE TRIGGER {} {when} BEGIN {body} END", object(ending))
         };
         let watched = columns.iter().chain(self.key.iter().map(|(column, _)| column));
@@ -278,7 +297,7 @@ impl Index {
             .join(" OR ");
         vec![
             format!(
-                "CREATE TABLE {rows} (text_row INTEGER PRIMARY KEY, {declared}text_words TEXT NOT NULL, UNIQUE ({key}), \
+                "CREATE TABLE {rows} (text_row INTEGER PRIMARY KEY, {key_declarations}text_words TEXT NOT NULL, UNIQUE ({key}), \
                  FOREIGN KEY ({key}) REFERENCES {table} ({key}) ON DELETE CASCADE)"
             ),
             format!(
@@ -296,7 +315,7 @@ impl Index {
             ),
             format!(
                 "CREATE VIEW {view} AS SELECT {key}, EXISTS (SELECT 1 FROM {rows} WHERE {}) AS in_index FROM {table}",
-                is(&rows, table)
+                keys_equal(&rows, table)
             ),
             trigger("_build", format!("INSTEAD OF UPDATE ON {view}"), &["OLD"]),
             trigger("_insert", format!("AFTER INSERT ON {table}"), &["NEW"]),
@@ -305,7 +324,8 @@ impl Index {
     }
 }
 
-/// The primary key of a table, or else its first unique index on columns.
+/// The primary key of a table, or else its first unique index on columns. Returns the quoted name of each column, and
+/// the SQL that declares its type and collation.
 fn key_of(conn: &Connection, table: &str) -> Result<Vec<(String, String)>, Error> {
     const ROWID: &str = "SELECT name, type, 'BINARY' FROM pragma_table_info(?1) \
         WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";

@@ -23,7 +23,8 @@ pub(crate) fn list(keys: &[&str]) -> String {
     if keys.is_empty() { "[]".to_owned() } else { format!("[\"{}\"]", keys.join("\",\"")) }
 }
 
-/// The length of the part of a row's words that is indexed.
+/// The length of the longest prefix of a row's words that stays within [`KEYS_MAX`] distinct words and
+/// [`WORDS_BYTES_MAX`]. Only that prefix is indexed.
 pub(crate) fn indexed_bytes(words: &str) -> usize {
     if words.len() <= KEYS_MAX {
         return words.len();
@@ -46,8 +47,8 @@ pub fn words_of_row(index: &str) -> String {
     format!("SELECT text_words FROM {} WHERE text_row = ?1", quote(&format!("{index}{ROWS_ENDING}")))
 }
 
-/// The statements that do the work of an index's triggers for its row `?1`, whose words have changed. Each must run for each of
-/// its values for `?2`, which are short.
+/// The statements that do the work of an index's triggers for its row `?1`, whose words have changed. Each must run for
+/// each of its values for `?2`, which are short.
 #[must_use]
 pub fn changes_of_keys(index: &str, before: &str, after: &str) -> [(String, Vec<String>); 2] {
     let words = quote(&format!("{index}_words"));
@@ -58,6 +59,7 @@ pub fn changes_of_keys(index: &str, before: &str, after: &str) -> [(String, Vec<
     [(removal, lists(before.difference(&after).copied())), (addition, lists(after.difference(&before).copied()))]
 }
 
+/// Splits keys into JSON arrays of about [`LIST_BYTES_MAX`] bytes at most.
 fn lists<'k>(keys: impl Iterator<Item = &'k str>) -> Vec<String> {
     let mut lists = Vec::new();
     let mut next = Vec::new();

@@ -1,5 +1,5 @@
-//! Text indexes (docs/modules/search.md). They are ordinary tables and triggers, so a store needs only two things: it registers
-//! the [`FUNCTIONS`], and runs what [`rewrite`] returns instead of a module's statement.
+//! Text indexes (docs/modules/search.md). They are ordinary tables and triggers, so a store needs only two things: it
+//! registers the [`FUNCTIONS`], and runs what [`rewrite`] returns instead of a module's statement.
 //!
 //! Indexes hold the results of this crate. A change of how texts are split needs new [`Rules`].
 

@@ -1,20 +1,22 @@
-//! Passes a long column to a rank or a snippet, without making it a value of the statement, all of whose steps would cost more.
+//! Passes a long column to a rank or a snippet, without making it a value of the statement, all of whose steps would
+//! cost more.
 //!
-//! `f(column, …)` becomes `f_of(…, LIFT(octet_length(column)), column)`. SQLite computes arguments in their order. A host lifts
-//! its limit on the length of values in [`LIFT`], and sets it again in `f_of`, which charges for the length. Nothing but reading
-//! the column happens in between: SQLite measures only a stored column without loading it, so a name that stands for a long
-//! expression has exceeded the limit before.
+//! `f(column, …)` becomes `f_of(…, LIFT(octet_length(column)), column)`. SQLite computes arguments in their order. A
+//! host lifts its limit on the length of values in [`LIFT`], and sets it again in `f_of`, which charges for the length.
+//! Nothing but reading the column happens in between: SQLite measures only a stored column without loading it, so a
+//! name that stands for a long expression has exceeded the limit before.
 
 use crate::tokens::{Token, mentions, occurrences, quote, tokens};
 
-/// The function that announces the length of the next argument. A module's statement may have it only as this crate writes it.
+/// The function that announces the length of the next argument. A module's statement may have it only as this crate
+/// writes it.
 pub const LIFT: &str = "text_index_lifts_limit";
 const SNIPPET: &str = "text_snippet";
 /// The tokens that end the columns of a SELECT.
 const AFTER_COLUMNS: [&str; 11] =
     ["from", "where", "group", "having", "window", "order", "limit", "union", "except", "intersect", ";"];
 
-/// The last two arguments of a function that takes this column.
+/// The SQL of the two final arguments with which a `*_of` function gets `column`: the call of [`LIFT`], and the column.
 pub(crate) fn passed(column: &str) -> String {
     format!("{LIFT}(octet_length({column})),{column}")
 }
@@ -40,14 +42,15 @@ fn column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
     }
 }
 
-/// What stands for a call that begins a column of a result, and is followed by `next`. `None` unless it is the whole column, and
-/// the snippet of a name.
+/// Rewrites a call of `text_snippet` as one of `text_snippet_of`. `call` has the tokens from the function's name to the
+/// closing parenthesis, and `next` follows them. `None` unless the call is a whole result column, and its first
+/// argument is the name of a column.
 fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
     let (column, length) = column(call.get(2..)?)?;
     let comma = call.get(2 + length).filter(|comma| comma.is(","))?;
     let start = call.first()?.at;
     let close = call.last()?.at;
-    // A column without an alias is named by its text.
+    // SQLite names a column without an alias after its SQL text, so the original text becomes the alias.
     let alias = match next {
         _ if next.is("as") => String::new(),
         _ if next.is(",") || next.is("from") => format!(" AS {}", quote(sql[start..next.at].trim_ascii_end())),
@@ -56,10 +59,13 @@ fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
     Some(format!("{SNIPPET}_of({},{}){alias}", &sql[comma.at + 1..close], passed(&column)))
 }
 
-/// The calls that begin a column of a result, each with the token after it, in the order of their ends.
+/// Finds the function calls with which a result column of a SELECT begins, in the order of their closing parentheses.
+/// Returns the tokens of each call, and the token after it. Finds none if a closing parenthesis has no partner, or if
+/// this crate's tokens may differ from SQLite's.
 fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
     let mut calls = Vec::new();
     let mut is_in_columns = false;
+    // For each open parenthesis: its token's number, and whether it stands among the result columns of a SELECT.
     let mut open = Vec::new();
     for (number, token) in tokens.iter().enumerate() {
         if token.is("(") {
@@ -81,7 +87,7 @@ fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
     if has_tcl_parameter(tokens) { Vec::new() } else { calls }
 }
 
-/// The statement in which snippets take their columns in this way; `None` if it has no such snippet.
+/// Rewrites the statement's snippets of columns as calls of `text_snippet_of`; `None` if it has no such snippet.
 pub(crate) fn with_snippets(sql: &str) -> Option<String> {
     let tokens: Vec<Token<'_>> = mentions(sql, SNIPPET).then(|| tokens(sql).collect())?;
     let mut text = String::new();
@@ -99,7 +105,8 @@ pub(crate) fn with_snippets(sql: &str) -> Option<String> {
     (copied > 0).then(|| text + &sql[copied..])
 }
 
-/// Whether a call is one that sets the limit again, and ends with the arguments of [`passed`].
+/// Whether a call is one of `text_rank_of` or `text_snippet_of`, which restore the limit on values, and ends with the
+/// arguments that [`passed`] writes. The column has one token (`name`) or three (`table.name`).
 fn takes_column(call: &[Token<'_>]) -> bool {
     let [name, inside @ .., _] = call else { return false };
     let ends_with = |length: usize| {
@@ -111,7 +118,8 @@ fn takes_column(call: &[Token<'_>]) -> bool {
     (name.is("text_rank_of") || name.is("text_snippet_of")) && [1, 3].map(ends_with).contains(&Some(true))
 }
 
-/// Whether each [`LIFT`] of a statement stands as this crate writes it: in such a call that is a whole column of a result.
+/// Whether every occurrence of [`LIFT`] is as this crate writes it: in a lifted call that is a whole result column with
+/// an alias. Anywhere else, it would let a module lift the limit on the length of values.
 pub(crate) fn is_well_formed(sql: &str) -> bool {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     calls(&tokens).iter().filter(|(call, next)| next.is("as") && takes_column(call)).count() == occurrences(sql, LIFT)

@@ -1,7 +1,7 @@
 //! The versions of the rules for texts.
 
-/// A version of the rules. An index keeps the spellings with which it was created. All else follows the version of the engine,
-/// which is the latest unless it replays the log of an earlier one.
+/// A version of the rules. An index keeps the spellings with which it was created. All else follows the version of the
+/// engine, which is the latest unless it replays the log of an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rules {
     /// Those of the release e3f8f8e4.

@@ -1,5 +1,5 @@
-//! Writes out `text_search(index, …)` as a subquery. That takes the rows with the rarest word of the search from the index, and
-//! compares the words of each with the whole search.
+//! Writes out `text_search(index, …)` as a subquery. That takes the rows with the rarest word of the search from the
+//! index, and compares the words of each with the whole search.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,10 @@ const COUNTED_MAX: u32 = 1_000;
 /// What stands before the suffix of the rules and the arguments of the search.
 const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query";
 
-/// What stands after them. Of words with many rows, the rarest is the one whose counted rows reach farthest. The OFFSET
-/// keeps SQLite from computing each rank twice.
+/// The SQL that follows the arguments of a search, and completes the subquery that [`BEFORE`] begins.
+///
+/// It chooses the rarest word by counting up to [`COUNTED_MAX`] rows of each. Of words with that many rows, the rarest
+/// is the one whose counted rows reach the highest row number. The OFFSET keeps SQLite from computing each rank twice.
 fn after(index: &str, engine: Rules) -> String {
     let rank = if engine == Rules::Latest {
         format!("text_rank_of(text_asked.query,{})", long::passed("r.text_words"))
@@ -34,20 +36,25 @@ fn after(index: &str, engine: Rules) -> String {
     )
 }
 
-/// The index of the search that begins with the second of these tokens, and the end of the comma after it.
+/// If the tokens begin with `FROM text_search(index,` or `JOIN text_search(index,`, returns the index's name and the
+/// offset after the comma.
 fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
     let [before, name, open, index, comma, ..] = tokens else { return None };
     let is_search = (before.is("from") || before.is("join")) && name.is(NAME) && open.is("(") && comma.is(",");
-    Some((is_search.then(|| index.name())??, comma.at + 1))
+    if !is_search {
+        return None;
+    }
+    Some((index.name()?, comma.at + 1))
 }
 
-/// The statement with its searches written out; `None` if it has none. `first` are the indexes with the first rules, in lower case.
-/// All others have those of the engine, also one that a view names before it is created.
+/// The statement with its searches written out; `None` if it has none. `first` are the indexes with the first rules, in
+/// lower case. All others have those of the engine, also one that a view names before it is created.
 pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     let mut text = String::new();
     let mut copied = 0;
     let mut depth = 0_i64;
+    // The searches whose closing parenthesis is still to come, each with the depth of parentheses around it.
     let mut open = Vec::new();
     for (number, token) in tokens.iter().enumerate() {
         depth += i64::from(token.is("(")) - i64::from(token.is(")"));

@@ -1,5 +1,5 @@
-//! The spellings that differ by keyboard or input method, and that Unicode's normalization leaves apart. Indexes store the
-//! results, so a change here needs new [`Rules`](crate::Rules).
+//! The spellings that differ by keyboard or input method, and that Unicode's normalization leaves apart. Indexes store
+//! the results, so a change here needs new [`Rules`](crate::Rules).
 
 use unicode_properties::{GeneralCategory, UnicodeGeneralCategory as _};
 
@@ -72,8 +72,8 @@ fn is_digit(character: char) -> bool {
     character.general_category() == GeneralCategory::DecimalNumber
 }
 
-/// The keys of a letter that is also typed with others. For Korean these are the keys of the standard keyboard, so each state of
-/// the input method is a prefix of the word.
+/// The keys of a letter that is also typed with others. For Korean these are the keys of the standard keyboard, so each
+/// state of the input method is a prefix of the word.
 pub(crate) fn keys(letter: char) -> Option<&'static str> {
     Some(match letter {
         'þ' => "th",
@@ -157,8 +157,8 @@ pub(crate) fn joined(first: char, second: char) -> Option<char> {
     })
 }
 
-/// The place of a mark among those of one Thai, Lao, Khmer or Burmese letter, which look the same in any order. It is the usual
-/// order of typing, so that an unfinished syllable is a prefix.
+/// The place of a mark among those of one Thai, Lao, Khmer or Burmese letter, which look the same in any order. It is
+/// the usual order of typing, so that an unfinished syllable is a prefix.
 pub(crate) fn order(mark: char) -> (u8, char) {
     let group = match mark {
         // These change the consonant.

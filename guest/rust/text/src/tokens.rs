@@ -1,4 +1,5 @@
-//! Splits SQL into tokens, as far as it takes to find the statements and calls of text indexes outside of texts and comments.
+//! Splits SQL into tokens, as far as it takes to find the statements and calls of text indexes outside of texts and
+//! comments.
 
 use std::iter;
 
@@ -47,7 +48,8 @@ pub(crate) fn mentions(sql: &str, name: &str) -> bool {
     occurrences(sql, name) > 0
 }
 
-/// The length of what `rest` begins with, and whether that is a token.
+/// The length in bytes of the token, comment or white space with which `rest` begins, and whether it is a token.
+/// `first` is the first character of `rest`.
 fn measure(rest: &str, first: char) -> (usize, bool) {
     let through = |from: usize, last: &str| rest[from..].find(last).map_or(rest.len(), |at| from + at + last.len());
     match first {

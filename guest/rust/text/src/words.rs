@@ -77,6 +77,7 @@ fn base(letter: char) -> Option<&'static str> {
     })
 }
 
+/// Collects normalized characters into words, and passes each complete word to `take`.
 struct Splitter<F> {
     take: F,
     word: Word,
@@ -87,9 +88,12 @@ struct Splitter<F> {
 }
 
 impl<F: FnMut(&Word)> Splitter<F> {
+    /// Takes the next normalized character, which comes from the bytes `place` of the original text. Depending on its
+    /// class, the character extends the current word, ends it, or begins a new one.
     fn push(&mut self, character: char, place: &Range<usize>) {
         let class = class(character, self.rules);
         let respells = self.rules == Rules::Latest && !character.is_ascii();
+        // Two characters that together look like a single one are replaced with that one.
         if respells
             && let Some(both) = self.word.text.chars().next_back().and_then(|last| spellings::joined(last, character))
         {
@@ -106,12 +110,17 @@ impl<F: FnMut(&Word)> Splitter<F> {
             _ => {}
         }
         if self.characters == 0 {
-            (self.word.place.start, self.class) = (place.start, class);
+            self.word.place.start = place.start;
+            self.class = class;
         }
         self.word.place.end = place.end;
         if class != Class::Ignored && self.characters < CHARACTERS_MAX {
             self.characters += 1;
-            match base(character).or_else(|| spellings::keys(character).filter(|_| respells)) {
+            let replacement = match base(character) {
+                None if respells => spellings::keys(character),
+                letters => letters,
+            };
+            match replacement {
                 Some(base) => self.word.text.push_str(base),
                 None if !respells => self.word.text.push(character),
                 None if class == Class::Mark && self.class == Class::Single => self.insert_mark(character),
@@ -120,7 +129,8 @@ impl<F: FnMut(&Word)> Splitter<F> {
         }
     }
 
-    /// Adds a mark to a word of one letter: at its place, and only once.
+    /// Adds a mark to a word of one letter. The marks stay sorted and distinct, so the order of typing them does not
+    /// matter.
     fn insert_mark(&mut self, mark: char) {
         let text = &mut self.word.text;
         match text.char_indices().skip(1).find(|(_, other)| spellings::order(*other) >= spellings::order(mark)) {
@@ -162,8 +172,8 @@ pub(crate) fn split(text: &str, rules: Rules, take: impl FnMut(&Word)) {
     splitter.end(false);
 }
 
-/// Like [`split`], and then for each word with apostrophes once more, without them. These come after an empty word, so that they
-/// are part of no phrase.
+/// Like [`split`], and afterwards passes a variant of each word with apostrophes, without them: "don't" gives "don" and
+/// "t", and later "dont". An empty word precedes each variant, so that no phrase can match across it.
 pub(crate) fn split_with_variants(text: &str, rules: Rules, mut take: impl FnMut(&Word)) {
     let mut variants = Vec::new();
     let mut whole = Word::default();
@@ -174,10 +184,12 @@ pub(crate) fn split_with_variants(text: &str, rules: Rules, mut take: impl FnMut
         if parts == 0 || rules == Rules::First || !between.parse().is_ok_and(spellings::is_apostrophe) {
             variants.extend((parts > 1).then(|| std::mem::take(&mut whole)));
             whole.text.clear();
-            (whole.place.start, parts) = (word.place.start, 0);
+            whole.place.start = word.place.start;
+            parts = 0;
         }
         whole.text.push_str(&word.text);
-        (whole.place.end, parts) = (word.place.end, parts + 1);
+        whole.place.end = word.place.end;
+        parts += 1;
     });
     for mut variant in variants.into_iter().chain((parts > 1).then_some(whole)) {
         variant.text = variant.text.chars().take(CHARACTERS_MAX).collect();
