@@ -14,7 +14,7 @@ use tonic::{
     transport::{Channel, Error},
 };
 
-/// The channel of one request. Clones share what it knows.
+/// Wraps the channel for one request, and records when the response's headers arrive. Clones share that record.
 #[derive(Clone)]
 pub(crate) struct Arrival {
     channel: Channel,

@@ -34,10 +34,11 @@ use crate::{
 const EXPIRY_ENTRIES: u64 = 32_768;
 /// How long the answer to `Locate` is used.
 const LOCATION_AGE_MAX: Duration = Duration::from_secs(5);
-/// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
-pub(crate) const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// A retry needs a tenth of the call's time limit, or this long. One that is cut short hides the host's answer, and leaves a write
-/// in doubt.
+/// The pause after the first failed attempt. Each further pause is twice as long, up to [`BACKOFF_MAX`].
+pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// A retry begins only if this much time is left, or a tenth of the call's time limit if that is less. A retry that the
+/// deadline cuts short would hide the host's last answer, and leave a write in doubt.
 const RETRY_TIME: Duration = Duration::from_millis(500);
 /// Longer time limits count as this one, so that a deadline cannot overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -52,8 +53,8 @@ pub struct Options {
     pub tls: Option<ClientTlsConfig>,
     /// Time limit of a call with all its retries; 30 s by default.
     pub timeout: Duration,
-    /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt. Large calls get time to
-    /// be sent in addition, and a reply that has begun may take until `timeout`.
+    /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt. Large calls get time
+    /// to be sent in addition, and a reply that has begun may take until `timeout`.
     pub attempt_timeout: Duration,
     /// Sends calls in one stream for each host, which is cheaper if there are many at a time.
     pub stream: bool,
@@ -67,8 +68,8 @@ impl Default for Options {
     }
 }
 
-/// The ids of a write, for a caller that repeats it from another client or process. The repetition gets the original reply
-/// within the machine's next 65,536 entries. After those it is a new write.
+/// The ids of a write, for a caller that repeats it from another client or process. The repetition gets the original
+/// reply within the machine's next 65,536 entries. After those it is a new write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// Name of the session: 1 to 64 bytes.
@@ -86,7 +87,8 @@ pub struct Client {
     pub(crate) timeout: Duration,
     pub(crate) expiry_entries: u64,
     pub(crate) retries: bool,
-    /// Gets the lowest index of the replies to this clone's reads.
+    /// If set, each read of this clone lowers the number to its reply's index. `WithState` learns from it where the
+    /// events after a state begin.
     pub(crate) oldest_read: Option<Arc<AtomicU64>>,
 }
 
@@ -115,7 +117,8 @@ impl Cluster {
         })
     }
 
-    /// A reply that has begun is given up early only if there is another host.
+    /// The limits of one attempt. A reply that has begun is given up for its host's silence only if there is another
+    /// host.
     pub fn limit(&self, attempt: Instant, call: Instant, silence: Duration) -> Limit {
         Limit { attempt, call, silence: (self.hosts.len() > 1).then_some(silence) }
     }
@@ -126,24 +129,26 @@ struct Calling {
     call: Call,
     /// Whether an attempt may have been applied.
     in_doubt: bool,
-    /// The token of the newest attempt that was not in doubt.
+    /// The token of the newest attempt before the write was in doubt. A repetition must have the same principal.
     sent_with: Option<Arc<Token>>,
 }
 
-/// The time of one attempt.
+/// When one attempt has started, and how long it may take.
 #[derive(Clone, Copy)]
 struct Time {
     begun: Instant,
     limit: Duration,
-    /// Of the whole call.
+    /// The deadline of the whole call, with all its attempts.
     deadline: Instant,
 }
 
+/// What the clients of one machine share.
 #[derive(Default)]
 pub(crate) struct Machine {
     pub name: String,
     pub seen: Mutex<Seen>,
     place: Mutex<Place>,
+    /// When a host has last answered `Locate`; `None` if the next write must ask again.
     located_at: Mutex<Option<Instant>>,
 }
 
@@ -167,8 +172,9 @@ impl Client {
         Self::of_hosts(hosts, options)
     }
 
-    /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has no
-    /// effect. Each channel has a name. Calls go straight to the leader only if its client address is one of the names.
+    /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has
+    /// no effect. Each channel has a name. Calls go straight to the leader only if its client address is one of the
+    /// names.
     ///
     /// # Errors
     ///
@@ -194,9 +200,10 @@ impl Client {
         Ok(Self { cluster, machine, consistency, timeout, expiry_entries, retries: true, oldest_read: None })
     }
 
-    /// Creates a client on the same connections that gets its tokens from a function, instead of [`Options::token`]. It calls
-    /// the function before its first call, and whenever a host refuses the token; calls and subscriptions then continue with
-    /// the new one. They fail if the function does, or if the new token is refused too. Keep the client: it has the token.
+    /// Creates a client on the same connections that gets its tokens from a function, instead of [`Options::token`]. It
+    /// calls the function before its first call, and whenever a host refuses the token; calls and subscriptions then
+    /// continue with the new one. They fail if the function does, or if the new token is refused too. Keep the client:
+    /// it has the token.
     pub fn with_tokens<R, E>(&self, fresh_token: impl Fn() -> R + Send + Sync + 'static) -> Self
     where
         R: Future<Output = Result<String, E>> + Send + 'static,
@@ -241,8 +248,8 @@ impl Client {
         Self { expiry_entries: entries.min(EXPIRY_ENTRIES), ..self.clone() }
     }
 
-    /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index. It starts
-    /// over when the name gets another machine, as after a restore.
+    /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index. It
+    /// starts over when the name gets another machine, as after a restore.
     pub fn index(&self) -> u64 {
         locked(&self.machine.seen).index
     }
@@ -261,12 +268,16 @@ impl Client {
         locked(&self.machine.seen).clone()
     }
 
-    /// Takes in the index of a refusal of a call that was made with `origin`.
+    /// Updates the client's index from the refusal of a call that was made with `origin`. If the refusal says that the
+    /// machine now has another log, as after a restore, the client starts over in that log.
     pub(crate) fn learn(&self, origin: &str, error: &Error) {
         let index = error.metadata.get("index").and_then(|index| index.parse().ok()).unwrap_or(0);
-        match error.metadata.get("origin").filter(|_| error.reason == "OTHER_ORIGIN") {
-            Some(current) => locked(&self.machine.seen).start_over(origin, Seen { index, origin: current.clone() }),
-            None => self.observe_in(origin, index),
+        if error.reason == "OTHER_ORIGIN"
+            && let Some(current) = error.metadata.get("origin")
+        {
+            locked(&self.machine.seen).start_over(origin, Seen { index, origin: current.clone() });
+        } else {
+            self.observe_in(origin, index);
         }
     }
 
@@ -275,8 +286,8 @@ impl Client {
         &self.current().1.address
     }
 
-    /// Sends calls to this one of the client's hosts, such as the nearest, until it fails or a write finds the leader. Any other
-    /// address has no effect.
+    /// Sends calls to this one of the client's hosts, such as the nearest, until it fails or a write finds the leader.
+    /// Any other address has no effect.
     pub fn prefer(&self, address: &str) {
         if let Some(position) = self.cluster.hosts.iter().position(|host| host.address == address) {
             self.cluster.hosts[position].reach.forget_silence();
@@ -295,8 +306,8 @@ impl Client {
         decoded(self.write_bytes(method, request.encode_to_vec().into(), None).await?, Applied::Yes)
     }
 
-    /// Like [`Client::write`], with encoded messages. The reply has the write's index. Without `id`, the write is a new one in
-    /// the client's own session.
+    /// Like [`Client::write`], with encoded messages. The reply has the write's index. Without `id`, the write is a new
+    /// one in the client's own session.
     ///
     /// # Errors
     ///
@@ -340,47 +351,59 @@ impl Client {
         self.timeout.min(TIMEOUT_MAX)
     }
 
+    /// The time that must be left before the deadline for a retry to begin.
     pub(crate) fn retry_time(&self) -> Duration {
         (self.time_limit() / 10).min(RETRY_TIME)
     }
 
+    /// Makes attempts of a call until one succeeds, one fails in a way that no retry can change, or the time is up.
     async fn call(&self, call: Call) -> Result<CallReply, Error> {
         let deadline = Instant::now() + self.time_limit();
-        let mut limit = self.cluster.options.attempt_timeout.min(TIMEOUT_MAX);
-        let mut pause = PAUSES.0;
+        let mut attempt_timeout = self.cluster.options.attempt_timeout.min(TIMEOUT_MAX);
+        let mut backoff = BACKOFF_FIRST;
         let retry_time = self.retry_time();
-        let mut calling = Calling { call, in_doubt: false, sent_with: None };
-        let mut previous = None;
-        let mut was_refused = false;
-        let latest = deadline - retry_time;
+        let mut state = Calling { call, in_doubt: false, sent_with: None };
+        let mut previous_error = None;
+        let mut was_token_refused = false;
+        let latest_start = deadline - retry_time;
         loop {
-            self.choose(if self.retries { latest } else { latest.min(Instant::now() + limit) }).await;
-            let applied = if calling.in_doubt { Applied::Unknown } else { Applied::No };
+            let choose_until =
+                if self.retries { latest_start } else { latest_start.min(Instant::now() + attempt_timeout) };
+            self.choose(choose_until).await;
+            let applied = if state.in_doubt { Applied::Unknown } else { Applied::No };
             let token = self.cluster.tokens.get(deadline).await.map_err(|error| Error { applied, ..error })?;
-            let begun = Instant::now();
-            let (host, mut error) = match self.attempt(&mut calling, &token, Time { begun, limit, deadline }).await {
+            let started_at = Instant::now();
+            let timing = Time { begun: started_at, limit: attempt_timeout, deadline };
+            let (host, mut error) = match self.attempt(&mut state, &token, timing).await {
                 Ok(reply) => {
                     self.observe_in(&reply.origin, reply.index);
                     return Ok(reply);
                 }
                 Err(failed) => failed,
             };
-            // A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
-            if matches!(calling.call, Call::Read(_)) {
+
+            // A host's "not applied" is about this attempt only, so it does not remove the doubt about an earlier one.
+            // A rejection does: it comes from the machine, whose session covers all attempts.
+            if matches!(state.call, Call::Read(_)) {
                 error.applied = Applied::No;
-            } else if calling.in_doubt && error.applied == Applied::No && error.reason != "REJECTED" {
+            } else if state.in_doubt && error.applied == Applied::No && error.reason != "REJECTED" {
                 error.applied = Applied::Unknown;
             }
-            calling.in_doubt = error.applied != Applied::No;
-            let (Call::Write(WriteCall { origin, .. }) | Call::Read(ReadCall { origin, .. })) = &calling.call;
+            state.in_doubt = error.applied != Applied::No;
+            let (Call::Write(WriteCall { origin, .. }) | Call::Read(ReadCall { origin, .. })) = &state.call;
             self.learn(origin, &error);
-            // A new token gets one chance.
-            let is_refused = self.cluster.tokens.replaces(&token, &error);
-            if !std::mem::replace(&mut was_refused, is_refused) && is_refused && self.retries {
+
+            // If the token was refused, retry at once with a new one, but not twice in a row.
+            let is_token_refused = self.cluster.tokens.replaces(&token, &error);
+            let tries_new_token = is_token_refused && !was_token_refused && self.retries;
+            was_token_refused = is_token_refused;
+            if tries_new_token {
                 continue;
             }
-            // The new machine may not know the session of a write that is in doubt.
-            let starts_over = error.reason == "OTHER_ORIGIN" && !calling.in_doubt;
+
+            // If the name has another machine now, the call is repeated there. A write that is in doubt is not, because
+            // the new machine may not know its session, and would apply it a second time.
+            let starts_over = error.reason == "OTHER_ORIGIN" && !state.in_doubt;
             if !starts_over && !error.is_transient() {
                 return Err(error);
             }
@@ -388,37 +411,43 @@ impl Client {
             if !self.retries {
                 return Err(error);
             }
+
             let wait =
-                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
-            // That a host is down says less than what has happened at another one, or before it went down.
-            if let Some(previous) = previous.filter(|_| error.is_of_connecting()) {
+                backoff.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
+            // A failed connection tells the caller less than the error of an earlier attempt, so that one is reported.
+            if error.is_of_connecting()
+                && let Some(previous) = previous_error
+            {
                 error = Error { applied: error.applied, ..previous };
             }
             if deadline.saturating_duration_since(Instant::now()) <= wait.saturating_add(retry_time) {
                 return Err(error);
             }
-            previous = Some(error);
-            if begun.elapsed() >= limit / 2 {
-                limit = (limit * 2).min(TIMEOUT_MAX);
+            previous_error = Some(error);
+            // After a slow attempt, the next one gets more time.
+            if started_at.elapsed() >= attempt_timeout / 2 {
+                attempt_timeout = (attempt_timeout * 2).min(TIMEOUT_MAX);
             }
-            pause = (pause * 2).min(PAUSES.1);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Sends a call once. An error comes with the position of the host.
+    /// Completes a call with the client's index and origin, and sends it once to the current host. An error comes with
+    /// that host's position in the client's list.
     async fn attempt(
         &self,
-        calling: &mut Calling,
+        state: &mut Calling,
         token: &Arc<Token>,
-        time: Time,
+        timing: Time,
     ) -> Result<CallReply, (usize, Error)> {
-        let Calling { call, in_doubt, sent_with } = calling;
+        let Calling { call, in_doubt, sent_with } = state;
         match call {
-            // Once an attempt may have been applied, all further ones must expire with it, in the same log.
+            // Once an attempt may have been applied, the write keeps its expiry index and its origin. With a later
+            // expiry, a repetition could arrive after the machine has forgotten the session.
             Call::Write(_) if *in_doubt => {
                 if token.principal.get().is_none() {
-                    self.locate(token, time).await?;
+                    self.locate(token, timing).await?;
                 }
                 // Another principal has other sessions, so the machine would take the write for a new one.
                 if sent_with.as_ref().is_some_and(|before| before.principal != token.principal) {
@@ -427,35 +456,40 @@ impl Client {
                 }
             }
             Call::Write(write) => {
-                self.locate(token, time).await?;
+                self.locate(token, timing).await?;
                 *sent_with = Some(token.clone());
                 let Seen { index, origin } = self.seen();
-                (write.expires_index, write.origin) = (index.saturating_add(self.expiry_entries), origin);
+                write.expires_index = index.saturating_add(self.expiry_entries);
+                write.origin = origin;
             }
             Call::Read(read) => {
                 let Seen { index, origin } = self.seen();
                 // Hosts refuse `AtLeast` without an index.
-                let is_any = self.consistency == Consistency::AtLeast && index == 0;
-                read.set_consistency(if is_any { Consistency::Local } else { self.consistency });
-                (read.min_index, read.origin) = (index, origin);
+                let has_no_index = self.consistency == Consistency::AtLeast && index == 0;
+                read.set_consistency(if has_no_index { Consistency::Local } else { self.consistency });
+                read.min_index = index;
+                read.origin = origin;
             }
         }
         let (position, host) = self.current();
         let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &*call;
         let _sending = self.cluster.uplink.send(payload.len());
-        let (deadline, gone) = self.ends(host, time);
-        let limit = self.cluster.limit(deadline, time.deadline, time.limit);
+        let (deadline, host_gone) = self.ends(host, timing);
+        let limit = self.cluster.limit(deadline, timing.deadline, timing.limit);
         tokio::select! {
             biased;
             reply = host.send(call.clone(), self.cluster.options.stream, token, limit) => {
                 reply.map_err(|error| (position, error))
             }
-            error = gone => Err((position, error)),
+            error = host_gone => Err((position, error)),
         }
     }
 
-    /// The deadline of a request, and what ends it earlier. While large calls may still be on their way, it is given up only
-    /// if its host is gone and there is another one.
+    /// Returns the deadline of a request, and a future that fails the request early if its host is gone.
+    ///
+    /// While large calls are being sent, the deadline is extended by the time that they may need. The host is then
+    /// probed, so that a dead host does not use up that time. Otherwise, or without another host to try, the future
+    /// never completes.
     fn ends<'a>(&self, host: &'a Host, time: Time) -> (Instant, impl Future<Output = Error> + use<'a>) {
         let allowance = self.cluster.uplink.allowance();
         let is_watched = !allowance.is_zero() && self.cluster.hosts.len() > 1;
@@ -486,18 +520,20 @@ impl Client {
         Ok(())
     }
 
-    /// Chooses the host of the next attempt.
+    /// Chooses the host of the next attempt. If the current host has failed, waits at most `until` then for one that
+    /// answers.
     async fn choose(&self, until: Instant) {
         let before = *locked(&self.machine.place);
         let chosen = before.chosen(&self.cluster.hosts, until).await;
         let mut place = locked(&self.machine.place);
-        // Concurrent calls move on only once.
+        // If a concurrent call has changed the host meanwhile, its choice stays.
         if chosen != before && place.host == before.host {
             *place = chosen;
         }
     }
 
-    /// Takes in a failed attempt.
+    /// Records a failed attempt at the host with the position `failed`, so that the next attempt prefers another host,
+    /// or the leader that the error names.
     fn move_on(&self, failed: usize, error: &Error) {
         // These are not the host's fault, and another host would only forward the write to the same leader.
         if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED" | "OTHER_ORIGIN") {
@@ -514,7 +550,8 @@ impl Client {
         }
     }
 
-    /// Sends calls to the leader once it has answered, if it is one of the client's hosts: the token must go nowhere else.
+    /// Directs calls to the leader, as soon as it has answered a probe. An address that is not among the client's hosts
+    /// is ignored, because the token must not be sent anywhere else.
     fn follow(&self, leader: &str) {
         let is_usable = |host: &Host| host.address == leader && !host.reach.has_failed_lately();
         if let Some(position) = self.cluster.hosts.iter().position(is_usable) {
@@ -525,6 +562,7 @@ impl Client {
         }
     }
 
+    /// The host that gets the next call, with its position in the client's list.
     pub(crate) fn current(&self) -> (usize, &Host) {
         let position = locked(&self.machine.place).host;
         (position, &self.cluster.hosts[position])

@@ -60,6 +60,8 @@ impl Error {
         Self::of_status(&Status::with_details(code.into(), message, details))
     }
 
+    /// Converts a gRPC status. A host's refusal has its reason and `applied` in the details. For any other status the
+    /// write may have been applied, unless no connection could be opened.
     pub(crate) fn of_status(status: &Status) -> Self {
         let retry_delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
         if let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) {

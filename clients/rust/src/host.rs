@@ -33,14 +33,14 @@ const STREAMED_BYTES_MAX: usize = 32 << 10;
 /// Interval of pings, and their time limit. They find connections that have broken silently.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// What ends an attempt.
+/// The time limits of one attempt.
 #[derive(Clone, Copy)]
 pub(crate) struct Limit {
     /// By when the reply must have begun.
     pub attempt: Instant,
     /// By when it must be complete.
     pub call: Instant,
-    /// With this, the attempt ends in between if the host leaves a probe unanswered for so long.
+    /// If set, an attempt whose reply has begun ends when the host leaves a probe unanswered for this long.
     pub silence: Option<Duration>,
 }
 
@@ -49,6 +49,7 @@ pub(crate) struct Host {
     pub address: String,
     service: TelegraftClient<Channel>,
     channel: Channel,
+    /// The stream of calls, with the token that has opened it.
     stream: Mutex<Option<(Arc<Stream>, Arc<Token>)>>,
     pub reach: Reach,
     /// A second connection, on which a probe does not wait behind large calls.
@@ -57,11 +58,11 @@ pub(crate) struct Host {
 
 /// A channel to an address, which connects on first use.
 pub(crate) fn channel(address: &str, tls: Option<&ClientTlsConfig>) -> Result<Channel, OptionsError> {
-    let wrong = || OptionsError::Address(address.to_owned());
+    let invalid_address = || OptionsError::Address(address.to_owned());
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| wrong())?;
+    let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| invalid_address())?;
     if address.contains('/') || endpoint.uri().port().is_none() {
-        return Err(wrong());
+        return Err(invalid_address());
     }
     if let Some(tls) = tls {
         endpoint = endpoint.tls_config(tls.clone().timeout(KEEPALIVE)).map_err(OptionsError::Tls)?;
@@ -104,6 +105,8 @@ impl Host {
         self.noted(timeout_at(deadline, location).await.unwrap_or_else(|_| Err(self.late())), deadline)
     }
 
+    /// Makes one attempt of a call: in the host's stream if `streamed` and the call is small, otherwise as a request of
+    /// its own.
     pub async fn send(&self, call: Call, streamed: bool, token: &Arc<Token>, limit: Limit) -> Result<CallReply, Error> {
         let bytes = match &call {
             Call::Write(write) => write.encoded_len(),
@@ -125,11 +128,11 @@ impl Host {
     /// Opens a stream, and waits for its first message.
     pub async fn open<A: Opening>(
         &self,
-        asked: A,
+        opening_request: A,
         token: &Token,
         limit: Limit,
     ) -> Result<(A::Message, Streaming<A::Message>), Error> {
-        let request = request(asked, token, None);
+        let request = request(opening_request, token, None);
         let arrival = Arrival::on(&self.channel);
         let events = EventsClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let open = async {
@@ -154,7 +157,8 @@ impl Host {
         Error::new(Code::DeadlineExceeded, format!("{}: no answer in time", self.address), Applied::Unknown)
     }
 
-    /// The stream to this host. Opens one if there is none with this token. The one before ends with its last call.
+    /// The stream of calls to this host. Opens a new one if there is none, if it has ended, or if another token has
+    /// opened it. A replaced stream stays open until its last call has ended.
     fn stream(&self, token: &Arc<Token>) -> Arc<Stream> {
         let mut stream = locked(&self.stream);
         stream.take_if(|(stream, its_token)| stream.has_ended() || !Arc::ptr_eq(its_token, token));
@@ -162,7 +166,8 @@ impl Host {
         stream.get_or_insert_with(|| (open(), token.clone())).0.clone()
     }
 
-    /// Ends an attempt at its limit: a paused host neither answers nor closes the connection.
+    /// Runs an attempt within its limits. They are enforced here, because a paused host neither answers nor closes the
+    /// connection.
     async fn until<T>(
         &self,
         limit: Limit,
@@ -185,7 +190,8 @@ impl Host {
         self.noted(outcome, if arrival.has_begun() { limit.call } else { limit.attempt })
     }
 
-    /// Takes in the end of an attempt. Names this host in errors that are not its answer.
+    /// Records whether the host has answered an attempt. An error that is not the host's answer gets the host's
+    /// address.
     fn noted<T>(&self, outcome: Result<T, Error>, deadline: Instant) -> Result<T, Error> {
         self.reach.note(outcome.as_ref().err().is_none_or(Error::is_answer));
         outcome.map_err(|error| match &*error.reason {

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use crate::lock::locked;
 
-/// As many as a cluster may have. More names are those of dropped machines, so all are then forgotten.
+/// The maximum number of machines in a cluster. With more names, some belong to dropped machines, so the cache is
+/// cleared.
 const MACHINES_MAX: usize = 10_001;
 
 /// Positions among the client's hosts, by the machines' names.

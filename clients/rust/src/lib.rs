@@ -1,5 +1,6 @@
 //! Calls the modules of a Telegraft cluster. A [`Client`] retries on other hosts until a call is answered, has each
-//! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions and live reads resume at another host.
+//! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions and live reads resume at
+//! another host.
 //!
 //! `telegraft module client --language rust` generates typed stubs on top of it. The README has an example, and
 //! `docs/clients/libraries.md` has the rules, which the libraries for Python and TypeScript follow too.

@@ -22,8 +22,8 @@ impl Client {
     }
 }
 
-/// Reads whose results stay current, also when a host fails. All results hold at one [index](Self::index), and change only in
-/// [`Self::next`] and [`Self::catch_up`].
+/// Reads whose results stay current, also when a host fails. All results hold at one [index](Self::index), and change
+/// only in [`Self::next`] and [`Self::catch_up`].
 ///
 /// ```ignore
 /// let mut page = client.live();
@@ -55,7 +55,9 @@ impl LiveReads {
 
     /// Like [`Self::add`], with encoded messages.
     pub fn add_bytes(&mut self, method: &str, payload: Bytes) -> Live<()> {
-        (self.last_key, self.stream) = (self.last_key + 1, None);
+        self.last_key += 1;
+        // A stream has a fixed set of reads, so the next step opens a new one.
+        self.stream = None;
         self.reads.insert(self.last_key, (LiveRead { method: method.to_owned(), payload, digest: Bytes::new() }, None));
         Live(self.last_key, PhantomData)
     }
@@ -88,19 +90,20 @@ impl LiveReads {
         self.route.address()
     }
 
-    /// Waits until a result has changed, and returns the new index. If the future is dropped, nothing is lost. After an error, a
-    /// further call tries again.
+    /// Waits until a result has changed, and returns the new index. If the future is dropped, nothing is lost. After an
+    /// error, a further call tries again.
     ///
     /// # Errors
     ///
-    /// A refusal that no retry can change, such as that of an empty set, or the last failure if no host has accepted the reads
-    /// within the time limit. A module's rejection is a result.
+    /// A refusal that no retry can change, such as that of an empty set, or the last failure if no host has accepted
+    /// the reads within the time limit. A module's rejection is a result.
     pub async fn next(&mut self) -> Result<u64, Error> {
         while !self.step().await? {}
         Ok(self.index())
     }
 
-    /// Waits until every read has a result that includes the client's writes, and all else that it has seen. Returns the index.
+    /// Waits until every read has a result that includes the client's writes, and all else that it has seen. Returns
+    /// the index.
     ///
     /// # Errors
     ///
@@ -108,6 +111,7 @@ impl LiveReads {
     pub async fn catch_up(&mut self) -> Result<u64, Error> {
         let Seen { index, origin } = self.route.client.seen();
         if self.stream.is_none() || self.seen.index < index || self.seen.origin != origin {
+            // The first message of a new stream reflects at least the client's index.
             self.stream = None;
             while self.stream.is_none() {
                 self.step().await?;
@@ -116,7 +120,8 @@ impl LiveReads {
         Ok(self.index())
     }
 
-    /// Takes in the next message, or the end of the stream. Returns whether a result has changed.
+    /// Applies the next message to the results, opening the stream if necessary. Returns whether a result has changed,
+    /// and `false` if the stream has ended and can be resumed.
     async fn step(&mut self) -> Result<bool, Error> {
         let message = match &mut self.stream {
             None => match self.open().await? {

@@ -6,10 +6,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::host::Host;
 
-/// How long a host that has failed, but answers, waits for the probes of the others before it is tried again.
+/// How long the probes of the other hosts are awaited before a host that has failed, but still answers, is tried again.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// The shortest and the longest interval of a host's probes while none answers. Their results are checked ten times as often.
-const PROBE_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The shortest and the longest interval of a host's probes while none answers. Their results are checked ten times as
+/// often.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Where the calls of a machine go, or one stream. Hosts are positions in the client's list.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -17,7 +19,7 @@ pub(crate) struct Place {
     pub host: usize,
     /// Whether `host` has failed, so that the next attempt prefers another one.
     is_left: bool,
-    /// Replaces `host` when it answers.
+    /// The leader, while it has not answered yet. It replaces `host` as soon as it does.
     leader: Option<usize>,
 }
 
@@ -34,15 +36,16 @@ impl Place {
         }
     }
 
-    /// Takes in a failure of the host. The probes run during the pause before the next attempt.
+    /// Marks the host as failed, and starts probes of all hosts, which run during the pause before the next attempt.
     pub fn leave(&mut self, hosts: &[Host]) {
         self.is_left = true;
         if hosts.len() > 1 {
-            hosts.iter().for_each(|host| host.reach.probe(PROBE_INTERVALS.0));
+            hosts.iter().for_each(|host| host.reach.probe(PROBE_INTERVAL_MIN));
         }
     }
 
-    /// The place of the next attempt. If no host answers before `until`, it has the same host.
+    /// The choice for the next attempt. If the host has failed or is silent, this waits for a host that answers. If
+    /// none does before `until`, the host stays the same.
     pub async fn chosen(self, hosts: &[Host], until: Instant) -> Self {
         let place = self.toward(self.leader, hosts);
         let stays = hosts.len() == 1 || !(place.is_left || hosts[place.host].reach.is_silent());
@@ -51,20 +54,22 @@ impl Place {
     }
 }
 
-/// The first host after `failed` that answers, which may be that one itself.
+/// Probes the hosts until one answers, and returns its position. Those after `failed` in the list come first. Returns
+/// `failed` itself if only that host answers after [`HEAD_START`], or if none does before `until`.
 async fn next(hosts: &[Host], failed: usize, until: Instant) -> usize {
     let others: Vec<usize> = (failed + 1..hosts.len()).chain(0..failed).collect();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         if let Some(other) = others.iter().find(|other| hosts[**other].reach.answers()) {
             return *other;
         }
-        let waited = begun.elapsed();
-        let is_early = waited < HEAD_START && others.iter().any(|other| hosts[*other].reach.is_probing(HEAD_START));
-        if (hosts[failed].reach.answers() && !is_early) || Instant::now() >= until {
+        let waited = started_at.elapsed();
+        let awaits_other_probes =
+            waited < HEAD_START && others.iter().any(|other| hosts[*other].reach.is_probing(HEAD_START));
+        if (hosts[failed].reach.answers() && !awaits_other_probes) || Instant::now() >= until {
             return failed;
         }
-        let interval = (waited / 2).clamp(PROBE_INTERVALS.0, PROBE_INTERVALS.1);
+        let interval = (waited / 2).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
         hosts.iter().for_each(|host| host.reach.probe(interval));
         sleep((interval / 10).min(until.saturating_duration_since(Instant::now()))).await;
     }

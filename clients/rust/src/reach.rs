@@ -1,4 +1,5 @@
-//! Whether an address answers this client. It may never do so, as behind a firewall, so probes find out instead of calls.
+//! Whether an address answers this client. It may never do so, as behind a firewall, so probes find out instead of
+//! calls.
 
 use std::{
     sync::{Arc, Mutex},
@@ -37,12 +38,14 @@ impl Reach {
         Self { channel, known: Arc::default() }
     }
 
-    /// Takes in the end of an attempt.
+    /// Records whether the address has answered an attempt or a probe.
     pub fn note(&self, is_answered: bool) {
-        let mut known = locked(&self.known);
-        (known.answered_at, known.is_silent) = (is_answered.then(Instant::now), !is_answered);
+        let mut state = locked(&self.known);
+        state.answered_at = is_answered.then(Instant::now);
+        state.is_silent = !is_answered;
     }
 
+    /// Whether the address has answered recently, and no attempt has gone unanswered since.
     pub fn answers(&self) -> bool {
         is_within(locked(&self.known).answered_at, REMEMBERED)
     }
@@ -56,6 +59,8 @@ impl Reach {
         locked(&self.known).is_silent = false;
     }
 
+    /// Records that a call has failed here, even if the host has answered it. For a while, calls do not follow a leader
+    /// to it.
     pub fn fail(&self) {
         locked(&self.known).failed_at = Some(Instant::now());
     }
@@ -66,17 +71,18 @@ impl Reach {
 
     /// Whether a probe that is younger than `age` waits for its answer.
     pub fn is_probing(&self, age: Duration) -> bool {
-        let known = locked(&self.known);
-        known.is_probing && is_within(known.probed_at, age)
+        let state = locked(&self.known);
+        state.is_probing && is_within(state.probed_at, age)
     }
 
     /// Begins a probe, unless the address answers, or another probe is running or has begun within `interval`.
     pub fn probe(&self, interval: Duration) {
-        let mut known = locked(&self.known);
-        if known.is_probing || is_within(known.answered_at, REMEMBERED) || is_within(known.probed_at, interval) {
+        let mut state = locked(&self.known);
+        if state.is_probing || is_within(state.answered_at, REMEMBERED) || is_within(state.probed_at, interval) {
             return;
         }
-        (known.is_probing, known.probed_at) = (true, Some(Instant::now()));
+        state.is_probing = true;
+        state.probed_at = Some(Instant::now());
         let reach = self.clone();
         tokio::spawn(async move {
             if answers_within(reach.channel.clone(), PROBE_TIMEOUT).await {
@@ -87,7 +93,8 @@ impl Reach {
     }
 }
 
-/// Sends a request that needs no token. Any answer will do.
+/// Whether the address answers a health check within `limit`. That needs no token, and a refusal counts as an answer
+/// too.
 pub(crate) async fn answers_within(channel: Channel, limit: Duration) -> bool {
     let mut health = HealthClient::new(channel);
     let outcome = timeout(limit, health.check(HealthCheckRequest::default())).await;

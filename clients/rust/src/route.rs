@@ -5,17 +5,19 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    client::{Client, PAUSES, TIMEOUT_MAX},
+    client::{BACKOFF_FIRST, BACKOFF_MAX, Client, TIMEOUT_MAX},
     error::{Applied, Error},
     host::Opening,
     place::Place,
     token::Token,
 };
 
+/// Chooses the host of one stream, independently of the client's calls.
 pub(crate) struct Route {
     pub client: Client,
     place: Place,
-    /// The end of the pause after a stream. A wait that is dropped does not begin it again.
+    /// When the stream may be opened again after it has ended. It is a time and not a duration, so that a caller who
+    /// drops the future and calls again does not start the pause over.
     resume_at: Instant,
 }
 
@@ -28,61 +30,67 @@ impl Route {
         &self.client.cluster.hosts[self.place.host].address
     }
 
-    /// Opens a stream at the first host that accepts it within the client's time limit. Also returns the token that has opened it.
+    /// Opens a stream at the first host that accepts it within the client's time limit. Also returns the token that has
+    /// opened it.
     pub async fn open<A: Opening>(
         &mut self,
-        asked: &A,
+        request: &A,
     ) -> Result<(A::Message, tonic::Streaming<A::Message>, Arc<Token>), Error> {
-        if let Some(left) = self.resume_at.checked_duration_since(Instant::now()) {
-            sleep(left).await;
+        if let Some(remaining) = self.resume_at.checked_duration_since(Instant::now()) {
+            sleep(remaining).await;
         }
         let cluster = self.client.cluster.clone();
         let deadline = Instant::now() + self.client.time_limit();
-        let mut limit = cluster.options.attempt_timeout.min(TIMEOUT_MAX);
-        let mut pause = PAUSES.0;
+        let mut attempt_timeout = cluster.options.attempt_timeout.min(TIMEOUT_MAX);
+        let mut backoff = BACKOFF_FIRST;
         let mut slow_hosts = Vec::new();
-        let mut was_refused = false;
+        let mut was_token_refused = false;
         loop {
             self.place = self.place.chosen(&cluster.hosts, deadline - self.client.retry_time()).await;
             let host = self.place.host;
-            // Only when a host is asked again, so that a few frozen ones do not use up the time.
+            // The timeout doubles only when a slow host is tried again, so that a few frozen hosts do not use up the
+            // time.
             if slow_hosts.contains(&host) {
-                limit = (limit * 2).min(TIMEOUT_MAX);
+                attempt_timeout = (attempt_timeout * 2).min(TIMEOUT_MAX);
                 slow_hosts.clear();
             }
             let token = cluster.tokens.get(deadline).await?;
-            let begun = Instant::now();
-            let ends = cluster.limit(deadline.min(begun + limit), deadline, limit);
-            let error = match cluster.hosts[host].open(asked.clone(), &token, ends).await {
+            let started_at = Instant::now();
+            let limits = cluster.limit(deadline.min(started_at + attempt_timeout), deadline, attempt_timeout);
+            let error = match cluster.hosts[host].open(request.clone(), &token, limits).await {
                 Ok((first, stream)) => return Ok((first, stream, token)),
                 Err(error) => error,
             };
-            // A new token gets one chance.
-            let is_refused = cluster.tokens.replaces(&token, &error);
-            if !std::mem::replace(&mut was_refused, is_refused) && is_refused {
+            // If the token was refused, retry at once with a new one, but not twice in a row.
+            let is_token_refused = cluster.tokens.replaces(&token, &error);
+            let tries_new_token = is_token_refused && !was_token_refused;
+            was_token_refused = is_token_refused;
+            if tries_new_token {
                 continue;
             }
             let error = self.move_on(error)?;
             let wait =
-                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
+                backoff.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
             if deadline.saturating_duration_since(Instant::now()) <= wait {
                 return Err(error);
             }
-            if begun.elapsed() >= limit / 2 {
+            if started_at.elapsed() >= attempt_timeout / 2 {
                 slow_hosts.push(host);
             }
-            pause = (pause * 2).min(PAUSES.1);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
             sleep(wait).await;
         }
     }
 
-    /// Takes in that the stream which `token` had opened has ended. Fails if it cannot be resumed.
+    /// Handles the end of the stream that `token` had opened. Returns the error as `Ok` if the stream can be resumed,
+    /// at another host or with a new token, and as `Err` if it cannot.
     pub fn ended(&mut self, token: &Arc<Token>, error: Error) -> Result<Error, Error> {
-        self.resume_at = Instant::now() + PAUSES.0.mul_f64(rand::random_range(0.5..1.0));
+        self.resume_at = Instant::now() + BACKOFF_FIRST.mul_f64(rand::random_range(0.5..1.0));
         if self.client.cluster.tokens.replaces(token, &error) { Ok(error) } else { self.move_on(error) }
     }
 
-    /// Leaves the host. Fails if no host would answer otherwise.
+    /// Marks the host as failed and returns the error as `Ok` if it is transient. Otherwise returns it as `Err`,
+    /// because every host would give the same answer.
     fn move_on(&mut self, error: Error) -> Result<Error, Error> {
         let error = Error { applied: Applied::No, ..error };
         if !error.is_transient() {

@@ -1,7 +1,7 @@
 //! How far a client has seen its machine's log, and which log that is.
 //!
-//! Origins have no order, and a reply may come from a host that is behind. So only `OTHER_ORIGIN`, which a host says after a
-//! majority has confirmed it, moves a client from one origin to another.
+//! Origins have no order, and a reply may come from a host that is behind. So only `OTHER_ORIGIN`, which a host says
+//! after a majority has confirmed it, moves a client from one origin to another.
 
 /// An index with its origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Takes in an index, unless it belongs to another log. An empty origin stands for the client's.
+    /// Raises the index to `index`, unless `origin` names another log. An empty `origin` stands for the client's own.
     pub fn observe(&mut self, index: u64, origin: &str) {
         if self.origin.is_empty() {
             origin.clone_into(&mut self.origin);
@@ -22,7 +22,8 @@ impl Seen {
         }
     }
 
-    /// Takes in that the origin `refused` has given way to `current`, unless another call has found that out before.
+    /// Moves to the log `current`, after a host has refused the origin `refused`. If a concurrent call has moved on
+    /// already, this only observes the index.
     pub fn start_over(&mut self, refused: &str, current: Self) {
         if self.origin == refused && current.origin != refused {
             *self = current;

@@ -39,7 +39,7 @@ struct Waiting {
     end: Option<Error>,
 }
 
-/// Removes a caller that is gone.
+/// A caller's entry among the pending calls, with its id. Dropping it removes the entry, also if the call is canceled.
 struct Place<'a>(&'a Callers, u64);
 
 impl Drop for Place<'_> {
@@ -64,11 +64,15 @@ impl Stream {
 
     pub async fn send(&self, call: Call, deadline: Instant) -> Result<CallReply, Error> {
         let (caller, reply) = oneshot::channel();
-        let place = self.callers.add(caller)?;
+        let guard = self.callers.add(caller)?;
         // If the transport takes no more calls, the task is about to say why.
         if let Ok(slot) = self.unsent.reserve().await {
-            let left = deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
-            slot.send(StreamCall { id: place.1, timeout_ms: left.try_into().unwrap_or(u32::MAX), call: Some(call) });
+            let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
+            slot.send(StreamCall {
+                id: guard.1,
+                timeout_ms: timeout_ms.try_into().unwrap_or(u32::MAX),
+                call: Some(call),
+            });
         }
         reply.await.unwrap_or_else(|_| Err(ended()))
     }
@@ -96,6 +100,7 @@ impl Callers {
         Ok(Place(self, id))
     }
 
+    /// The stream's task: delivers replies until the stream ends, and then fails all calls that are still pending.
     async fn serve(self, service: TelegraftClient<Channel>, request: Request<Calls>) {
         // The status is about the stream. It does not tell what has become of a call without a reply.
         let end = match self.deliver(service, request).await {

@@ -20,7 +20,8 @@ use crate::{
     token::Token,
 };
 
-/// Selects the events with one of `topics`, or with a topic that begins with one of `prefixes`. Without both, it selects all.
+/// Selects the events with one of `topics`, or with a topic that begins with one of `prefixes`. Without both, it
+/// selects all.
 #[derive(Clone, Debug, Default)]
 pub struct Topics {
     /// Whole topics.
@@ -30,8 +31,8 @@ pub struct Topics {
 }
 
 impl Client {
-    /// Subscribes to topics, after a position; if that is empty, after the newest committed entry. Returns when a host has
-    /// accepted the subscription.
+    /// Subscribes to topics, after a position; if that is empty, after the newest committed entry. Returns when a host
+    /// has accepted the subscription.
     ///
     /// # Errors
     ///
@@ -40,8 +41,8 @@ impl Client {
         self.events(WatchEvents { topics, prefixes, after: after.to_owned(), ..WatchEvents::default() }).await
     }
 
-    /// Like [`Client::watch`], for any request of `Events/Watch`, such as one for a method whose messages have no Rust type.
-    /// The machine is the client's.
+    /// Like [`Client::watch`], for any request of `Events/Watch`, such as one for a method whose messages have no Rust
+    /// type. The machine is the client's.
     ///
     /// # Errors
     ///
@@ -65,13 +66,13 @@ impl Client {
     ) -> Result<Subscription<M>, Error> {
         let method = method.to_owned();
         let request = request.encode_to_vec().into();
-        let asked = WatchEvents { method, request, after: after.to_owned(), ..WatchEvents::default() };
+        let watch = WatchEvents { method, request, after: after.to_owned(), ..WatchEvents::default() };
         let decode = move |event: Event| {
             let mut message = M::decode(event.payload)?;
             *position(&mut message) = event.position;
             Ok(message)
         };
-        Subscription::begin(self, asked, Box::new(decode)).await
+        Subscription::begin(self, watch, Box::new(decode)).await
     }
 }
 
@@ -80,7 +81,7 @@ type Decode<M> = Box<dyn Fn(Event) -> Result<M, DecodeError> + Send + Sync>;
 /// The events of a subscription, in their order, each once. It ends when it is dropped.
 pub struct Subscription<M> {
     route: Route,
-    /// Its `after` is the position, with its origin.
+    /// The request that opens the stream. Its `after` is kept at the current position, with the origin.
     asked: WatchEvents,
     /// Names the machine's log, as a host has last said.
     origin: String,
@@ -102,15 +103,16 @@ pub enum Step<M> {
 }
 
 impl<M> Subscription<M> {
-    async fn begin(client: &Client, asked: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
-        let asked = WatchEvents { machine: client.machine.name.clone(), ..asked };
-        let mut subscription = Self { route: Route::new(client), asked, origin: String::new(), decode, stream: None };
+    async fn begin(client: &Client, request: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
+        let request = WatchEvents { machine: client.machine.name.clone(), ..request };
+        let mut subscription =
+            Self { route: Route::new(client), asked: request, origin: String::new(), decode, stream: None };
         subscription.open().await?;
         Ok(subscription)
     }
 
-    /// The position up to which all events have been returned. Another subscription can continue after it. It names its log, so
-    /// it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery.
+    /// The position up to which all events have been returned. Another subscription can continue after it. It names its
+    /// log, so it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery.
     pub fn position(&self) -> &str {
         &self.asked.after
     }
@@ -120,12 +122,14 @@ impl<M> Subscription<M> {
         self.route.address()
     }
 
-    /// Waits for the next event. If the future is dropped, no event is lost. After an error, a further call tries again.
+    /// Waits for the next event. If the future is dropped, no event is lost. After an error, a further call tries
+    /// again.
     ///
     /// # Errors
     ///
-    /// The reason `POSITION_TOO_OLD` if events have left the machine's window (see [`Subscription::with_state`]), the module's
-    /// rejection, a refusal that no retry can change, or the last failure if no host has accepted it within the time limit.
+    /// The reason `POSITION_TOO_OLD` if events have left the machine's window (see [`Subscription::with_state`]), the
+    /// module's rejection, a refusal that no retry can change, or the last failure if no host has accepted it within
+    /// the time limit.
     pub async fn next(&mut self) -> Result<M, Error> {
         loop {
             if let Step::Event(message) = self.step().await? {
@@ -134,7 +138,8 @@ impl<M> Subscription<M> {
         }
     }
 
-    /// Like [`Self::next`], but also returns when the stream ends and when it resumes, for programs that show or count that.
+    /// Like [`Self::next`], but also returns when the stream ends and when it resumes, for programs that show or count
+    /// that.
     ///
     /// # Errors
     ///
@@ -147,9 +152,11 @@ impl<M> Subscription<M> {
             match next_message(stream).await {
                 Ok(event) => {
                     let position = event.position.clone();
-                    let message = (!event.topic.is_empty()).then(|| (self.decode)(event)).transpose();
+                    // An event without a topic only advances the position.
+                    let message = if event.topic.is_empty() { Ok(None) } else { (self.decode)(event).map(Some) };
                     let undecodable = |e| Error::new(Code::Internal, format!("the event {position}: {e}"), Applied::No);
                     let message = message.map_err(undecodable);
+                    // Advance before reporting an undecodable event, so that the next call continues after it.
                     self.pass(&position);
                     if let Some(message) = message? {
                         return Ok(Step::Event(message));
@@ -165,9 +172,9 @@ impl<M> Subscription<M> {
         }
     }
 
-    /// Begins with the machine's state instead, and continues with the events after it. Whenever events have left the machine's
-    /// window, it reads the state again. `read` must read with the client that it gets. If it reads several times, events
-    /// continue after the oldest reply.
+    /// Begins with the machine's state instead, and continues with the events after it. Whenever events have left the
+    /// machine's window, it reads the state again. `read` must read with the client that it gets. If it reads several
+    /// times, events continue after the oldest reply.
     pub fn with_state<S, F, R>(self, read: F) -> WithState<M, F>
     where
         F: FnMut(Client) -> R,
@@ -176,8 +183,9 @@ impl<M> Subscription<M> {
         self.resume("", read)
     }
 
-    /// Like [`Subscription::with_state`], but continues after a stored [position](WithState::position). It reads the state
-    /// only if `after` is empty, too old, or not in the machine's log. Subscribe without a position before this call.
+    /// Like [`Subscription::with_state`], but continues after a stored [position](WithState::position). It reads the
+    /// state only if `after` is empty, too old, or not in the machine's log. Subscribe without a position before this
+    /// call.
     pub fn resume<S, F, R>(mut self, after: &str, read: F) -> WithState<M, F>
     where
         F: FnMut(Client) -> R,
@@ -197,6 +205,7 @@ impl<M> Subscription<M> {
         Ok(())
     }
 
+    /// Moves the subscription to a position, and makes the client's later reads reflect that position's entry.
     fn pass(&mut self, position: &str) {
         self.route.client.observe_in(&self.origin, index_of(position));
         self.asked.after = format!("{position}@{}", self.origin);
@@ -235,8 +244,8 @@ where
     F: FnMut(Client) -> R,
     R: Future<Output = Result<S, Error>>,
 {
-    /// The position up to which all updates have been returned, for [`Subscription::resume`]. It is empty until the first
-    /// state, unless one was given.
+    /// The position up to which all updates have been returned, for [`Subscription::resume`]. It is empty until the
+    /// first state, unless one was given.
     pub fn position(&self) -> &str {
         self.events.position()
     }
@@ -269,7 +278,7 @@ where
             let origin = self.events.route.client.seen().origin;
             let state =
                 (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.route.client.clone() }).await?;
-            // Otherwise the replies may come from two machines.
+            // If the origin has changed meanwhile, the replies may come from two machines, so the state is read again.
             if self.events.route.client.seen().origin == origin {
                 break (state, oldest.load(Relaxed), origin);
             }

@@ -67,8 +67,9 @@ impl Tokens {
         if let Some(token) = usable() {
             return Ok(token);
         }
-        let ask = async {
-            let _turn = turn.lock().await;
+        let refresh = async {
+            let _guard = turn.lock().await;
+            // Another call may have fetched a token while this one waited for the lock.
             if let Some(token) = usable() {
                 return Ok(token);
             }
@@ -76,18 +77,19 @@ impl Tokens {
             *locked(current) = Some(token.clone());
             Ok::<_, Cause>(token)
         };
-        let late =
+        let timed_out =
             |_| Error::new(Code::DeadlineExceeded, "the function for tokens has not returned in time", Applied::No);
-        timeout_at(deadline, ask).await.map_err(late)?.map_err(|cause| {
+        timeout_at(deadline, refresh).await.map_err(timed_out)?.map_err(|cause| {
             let message = format!("the function for tokens has failed: {cause}");
             Error { source: Some(cause.into()), ..Error::new(Code::Unauthenticated, message, Applied::No) }
         })
     }
 
-    /// Takes in the failure of an attempt with `token`. Returns whether it was refused, so that the next one gets a new token.
+    /// Marks `token` as refused if `error` says so and a new token can be fetched. Returns whether it has done so: the
+    /// next [`Self::get`] then fetches a new token.
     pub fn replaces(&self, token: &Token, error: &Error) -> bool {
-        let replaces = error.reason == "UNAUTHENTICATED" && matches!(self, Self::Fresh { .. });
-        token.is_refused.fetch_or(replaces, Relaxed);
-        replaces
+        let is_refused = error.reason == "UNAUTHENTICATED" && matches!(self, Self::Fresh { .. });
+        token.is_refused.fetch_or(is_refused, Relaxed);
+        is_refused
     }
 }
