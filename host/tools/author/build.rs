@@ -1,5 +1,5 @@
-//! Collects and embeds the templates of new projects, and the libraries with the WIT contract. That of Rust gets a workspace
-//! manifest, from which its own manifests inherit.
+//! Collects and embeds the templates of new projects, and the libraries with the WIT contract. That of Rust gets a
+//! workspace manifest, from which its own manifests inherit.
 
 use std::{
     collections::BTreeSet,
@@ -205,9 +205,10 @@ fn adapt(
 fn workspace_of(root: &Path, files: &[(String, PathBuf)]) -> Result<String, Box<dyn Error>> {
     let file = root.join("Cargo.toml");
     println!("cargo::rerun-if-changed={}", file.display());
-    let ours: toml::Table = fs::read_to_string(&file)?.parse()?;
-    let workspace = ours.get("workspace").and_then(toml::Value::as_table).ok_or("no [workspace]")?;
-    let offered = workspace.get("dependencies").and_then(toml::Value::as_table).ok_or("no [workspace.dependencies]")?;
+    let root_manifest: toml::Table = fs::read_to_string(&file)?.parse()?;
+    let workspace = root_manifest.get("workspace").and_then(toml::Value::as_table).ok_or("no [workspace]")?;
+    let root_dependencies =
+        workspace.get("dependencies").and_then(toml::Value::as_table).ok_or("no [workspace.dependencies]")?;
 
     let mut members = Vec::new();
     let mut inherited = BTreeSet::new();
@@ -217,21 +218,23 @@ fn workspace_of(root: &Path, files: &[(String, PathBuf)]) -> Result<String, Box<
         let manifest: toml::Table = fs::read_to_string(path)?.parse()?;
         for section in ["dependencies", "dev-dependencies", "build-dependencies"] {
             let Some(table) = manifest.get(section).and_then(toml::Value::as_table) else { continue };
-            let from_ours = |value: &toml::Value| value.get("workspace").and_then(toml::Value::as_bool) == Some(true);
-            inherited.extend(table.iter().filter(|(_, value)| from_ours(value)).map(|(name, _)| name.clone()));
+            let is_inherited =
+                |value: &toml::Value| value.get("workspace").and_then(toml::Value::as_bool) == Some(true);
+            inherited.extend(table.iter().filter(|(_, value)| is_inherited(value)).map(|(name, _)| name.clone()));
         }
     }
     let mut dependencies = toml::Table::new();
     for name in inherited {
-        let dependency = offered.get(&name).ok_or_else(|| format!("{name} is not in [workspace.dependencies]"))?;
+        let dependency =
+            root_dependencies.get(&name).ok_or_else(|| format!("{name} is not in [workspace.dependencies]"))?;
         dependencies.insert(name, dependency.clone());
     }
-    let mut theirs = toml::Table::new();
-    theirs.insert("resolver".to_owned(), workspace.get("resolver").cloned().ok_or("no resolver")?);
-    theirs.insert("members".to_owned(), toml::Value::Array(members));
-    theirs.insert("package".to_owned(), workspace.get("package").cloned().ok_or("no [workspace.package]")?);
-    theirs.insert("dependencies".to_owned(), toml::Value::Table(dependencies));
-    let whole = toml::Table::from_iter([("workspace".to_owned(), toml::Value::Table(theirs))]);
-    let text = toml::to_string(&whole)?.replace("\"guest/rust", "\"guest");
+    let mut guest_workspace = toml::Table::new();
+    guest_workspace.insert("resolver".to_owned(), workspace.get("resolver").cloned().ok_or("no resolver")?);
+    guest_workspace.insert("members".to_owned(), toml::Value::Array(members));
+    guest_workspace.insert("package".to_owned(), workspace.get("package").cloned().ok_or("no [workspace.package]")?);
+    guest_workspace.insert("dependencies".to_owned(), toml::Value::Table(dependencies));
+    let guest_manifest = toml::Table::from_iter([("workspace".to_owned(), toml::Value::Table(guest_workspace))]);
+    let text = toml::to_string(&guest_manifest)?.replace("\"guest/rust", "\"guest");
     Ok(format!("# The guest crate's workspace.\n\n{text}"))
 }

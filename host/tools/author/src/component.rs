@@ -11,8 +11,8 @@ use wit_parser::{Resolve, WorldItem, WorldKey};
 
 use crate::BuildError;
 
-/// The versions of the contract that hosts run, the newest first. A project has its own copy of `wit/machine.wit`, which
-/// may be an older one.
+/// The versions of the contract that hosts run, the newest first. A project has its own copy of `wit/machine.wit`,
+/// which may be an older one.
 const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
 /// The interfaces that a module may import.
@@ -41,8 +41,8 @@ pub struct Built {
     pub size: u64,
     /// The SHA-256 of the component in hexadecimal, which identifies the module.
     pub digest: String,
-    /// A hash of all that it was built from, the same in any folder and at any time. It recognizes a module whose build is not
-    /// reproducible. Empty for Rust, where the digest does that, and if it is unknown.
+    /// A hash of all that it was built from, the same in any folder and at any time. It recognizes a module whose build
+    /// is not reproducible. Empty for Rust, where the digest does that, and if it is unknown.
     pub inputs: String,
     /// The interfaces that the component imports.
     pub imports: Vec<String>,
@@ -66,25 +66,26 @@ pub(crate) fn encode(core: &[u8], file: &Path) -> Result<Vec<u8>, BuildError> {
 ///
 /// Fails if a host would refuse the component. The message says why, and what to do.
 pub fn check(file: &Path) -> Result<Built, BuildError> {
-    let wrong = |why: String| BuildError::component(file, why);
+    let invalid = |why: String| BuildError::component(file, why);
     let bytes = fs::read(file).map_err(BuildError::at(file))?;
     let (resolve, world) = match wit_component::decode(&bytes) {
         Ok(DecodedWasm::Component(resolve, world)) => (resolve, world),
-        Ok(DecodedWasm::WitPackage(..)) => return Err(wrong("it is a WIT package, not a component".to_owned())),
+        Ok(DecodedWasm::WitPackage(..)) => return Err(invalid("it is a WIT package, not a component".to_owned())),
         Err(error) => return Err(BuildError::component(file, error)),
     };
     let world = &resolve.worlds[world];
     let imports = names(&resolve, world.imports.iter());
     let exports = names(&resolve, world.exports.iter());
+    // The component's version of the contract is the one that it exports, or else the one that it imports.
     let is_exported = |version: &&str| exports.contains(&interface("machine", version));
     let is_imported = |version: &&str| imports.contains(&interface("store", version));
     let version = VERSIONS.into_iter().find(is_exported).or_else(|| VERSIONS.into_iter().find(is_imported));
     let version = version.unwrap_or(VERSIONS[0]);
     let machine = interface("machine", version);
     let downgrade = interface("downgrade", version);
-    let offered = OFFERED.map(|name| interface(name, version));
-    if let Some(foreign) = imports.iter().find(|name| !offered.contains(name)) {
-        return Err(wrong(format!(
+    let importable = OFFERED.map(|name| interface(name, version));
+    if let Some(foreign) = imports.iter().find(|name| !importable.contains(name)) {
+        return Err(invalid(format!(
             "it imports {foreign}, which hosts do not provide: clocks, files, sockets and random sources would differ \
              between hosts. Take time and ids from the context, and data from the store"
         )));
@@ -92,10 +93,10 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
     // Only interfaces have a colon in the name. componentize-py also exports an instance of its own, without a colon.
     let is_foreign = |name: &&String| name.contains(':') && **name != machine && **name != downgrade;
     if let Some(foreign) = exports.iter().find(is_foreign) {
-        return Err(wrong(format!("it exports {foreign}, which no host uses; remove the export")));
+        return Err(invalid(format!("it exports {foreign}, which no host uses; remove the export")));
     }
     if !exports.contains(&machine) {
-        return Err(wrong(format!("it does not export {machine}; in Rust, add `telegraft_guest::module!`")));
+        return Err(invalid(format!("it does not export {machine}; in Rust, add `telegraft_guest::module!`")));
     }
     let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(Built { file: file.to_owned(), size: bytes.len() as u64, digest, inputs: String::new(), imports, exports })

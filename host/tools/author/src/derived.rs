@@ -1,5 +1,5 @@
-//! The first step of a build: the library derives the `.proto` files of the module and of those that it calls, unless they have
-//! written ones. That needs no other module's service, so two modules can call each other.
+//! The first step of a build: the library derives the `.proto` files of the module and of those that it calls, unless
+//! they have written ones. That needs no other module's service, so two modules can call each other.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ const LOCK: &str = "service.lock";
 /// In `.telegraft`: the list of the sources from which the service was derived.
 const SOURCES: &str = "service.json";
 
-/// Derives the services of the called modules whose sources have changed. `running` has their processes, by their folders.
+/// Derives the services of the called modules whose sources have changed. `running` has their processes, by their
+/// folders.
 pub(crate) fn callees(
     project: &Path,
     manifest: &Manifest,
@@ -54,8 +55,10 @@ pub(crate) fn own(
     if !service::is_derived(manifest) {
         return Ok(());
     }
-    let made = Generated::of(project)?;
-    let folder = made.clear("written")?;
+    let generated = Generated::of(project)?;
+    let folder = generated.clear("written")?;
+    // A module that changes from a written service to a derived one keeps its names and field numbers: the library
+    // reads the old descriptors when it creates the lock file.
     if !project.join(LOCK).exists()
         && let Some(proto) = written(project, manifest)?
     {
@@ -68,16 +71,17 @@ pub(crate) fn own(
     }
     let before = sources(project);
     javascript::build(project, manifest, None, running, &mut None, say)?;
-    // The service may lack an edit that was saved meanwhile.
+    // If a source was saved during the build, the service may lack that edit. It then gets an empty stamp, so that the
+    // next build derives it again.
     let is_current = sources(project) == before;
     for (from, to) in [("service.proto", service::derived_file(manifest)), ("read.json", SOURCES.to_owned())] {
-        let text = fs::read_to_string(made.path(from)).map_err(BuildError::at(made.path(from)))?;
-        if fs::read_to_string(made.path(&to)).ok().as_ref() != Some(&text) {
-            made.write(&to, &text)?;
+        let text = fs::read_to_string(generated.path(from)).map_err(BuildError::at(generated.path(from)))?;
+        if fs::read_to_string(generated.path(&to)).ok().as_ref() != Some(&text) {
+            generated.write(&to, &text)?;
         }
     }
     let inputs = if is_current { inputs(project, manifest) } else { String::new() };
-    made.made_from("service", &[&inputs])
+    generated.made_from("service", &[&inputs])
 }
 
 fn digests(files: impl Iterator<Item = PathBuf>) -> String {
@@ -104,14 +108,15 @@ fn inputs(project: &Path, manifest: &Manifest) -> String {
     format!("{} {} {}", env!("CARGO_PKG_VERSION"), sources(project), digests(own.into_iter().chain(packages)))
 }
 
-/// The file with a service that is left in the module's folder of `.proto` files, relative to the module.
+/// Finds the handwritten `.proto` file with a service in the module's folder of `.proto` files, and returns its path
+/// relative to the module. Files of called modules do not count. Fails if there are several.
 fn written(project: &Path, manifest: &Manifest) -> Result<Option<PathBuf>, BuildError> {
-    let real = |place: &PathBuf| project.join(place).canonicalize().ok();
+    let canonical = |place: &PathBuf| project.join(place).canonicalize().ok();
     let has_service =
         |text: String| text.split(['\n', ';']).any(|part| part.split_whitespace().next() == Some("service"));
-    let mut waiting = vec![manifest.proto_root.clone()];
-    let mut found = Vec::new();
-    while let Some(folder) = waiting.pop() {
+    let mut pending_folders = vec![manifest.proto_root.clone()];
+    let mut service_files = Vec::new();
+    while let Some(folder) = pending_folders.pop() {
         for entry in fs::read_dir(project.join(&folder)).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let place = folder.join(entry.file_name());
@@ -119,22 +124,22 @@ fn written(project: &Path, manifest: &Manifest) -> Result<Option<PathBuf>, Build
                 continue;
             }
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                waiting.push(place);
+                pending_folders.push(place);
             } else if place.extension().is_some_and(|ending| ending == "proto")
-                && manifest.calls.iter().all(|called| real(called) != real(&place))
+                && manifest.calls.iter().all(|called| canonical(called) != canonical(&place))
                 && telegraft_ports::input::text(&entry.path()).is_ok_and(has_service)
             {
-                found.push(place);
+                service_files.push(place);
             }
         }
     }
-    if found.len() > 1 {
+    if service_files.len() > 1 {
         let why = format!(
             "several files have a service, and {LOCK} continues only one: name the others in `calls`, or remove them"
         );
         return Err(BuildError::invalid(project.join(&manifest.proto_root), why));
     }
-    Ok(found.pop())
+    Ok(service_files.pop())
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The errors of creating and building projects, classified by what must be fixed. A message does not repeat its source:
-//! show an error with all of its sources.
+//! The errors of creating and building projects, classified by what must be fixed. A message does not repeat its
+//! source: show an error with all of its sources.
 
 use std::{error::Error, io, path::PathBuf};
 

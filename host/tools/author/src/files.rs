@@ -26,7 +26,8 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), BuildError> {
     fs::write(path, bytes).map_err(BuildError::at(path))
 }
 
-/// Waits until nobody else holds a file or folder, and holds it until the result is dropped. Some network file systems refuse that.
+/// Locks a file or folder exclusively, waiting for other holders, until the result is dropped. Returns `None` without a
+/// lock if that fails, as on some network file systems.
 pub(crate) fn hold(path: &Path) -> Option<fs::File> {
     fs::File::open(Path::new(".").join(path)).ok().filter(|file| file.lock().is_ok())
 }

@@ -56,15 +56,16 @@ impl Generated {
         hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// A digest of the files in a folder of `.telegraft`, wherever the project is. `counts` gets paths relative to that folder.
+    /// A digest of the paths and contents of the files in a folder of `.telegraft`. It does not depend on where the
+    /// project is. `counts` gets each path relative to that folder, and says whether the file or subfolder is included.
     pub(crate) fn digest_of(&self, name: &str, counts: fn(&Path) -> bool) -> Result<String, BuildError> {
-        let mut waiting = vec![PathBuf::new()];
+        let mut pending = vec![PathBuf::new()];
         let mut lines = Vec::new();
-        while let Some(place) = waiting.pop() {
+        while let Some(place) = pending.pop() {
             let path = self.path(name).join(&place);
             if path.is_dir() {
                 let entries = fs::read_dir(&path).map_err(BuildError::at(&path))?.flatten();
-                waiting.extend(entries.map(|entry| place.join(entry.file_name())).filter(|place| counts(place)));
+                pending.extend(entries.map(|entry| place.join(entry.file_name())).filter(|place| counts(place)));
             } else {
                 let content = fs::read(&path).map_err(BuildError::at(&path))?;
                 lines.push(format!("{} {}", place.display(), Digest::of(&content)));

@@ -81,8 +81,9 @@ pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) 
     update::complete(project, &manifest, say)?;
     derived::own(project, &manifest, &mut tools.own, say)?;
     derived::callees(project, &manifest, &mut tools.called, say)?;
-    // Builds of one module share its generated files. None holds two modules, since those may call each other.
-    let _held = files::hold(project);
+    // Builds of one module share its generated files, so they take turns. The lock is taken only now, after the
+    // services are derived: two modules may call each other, so a build that held two locks could deadlock.
+    let _lock = files::hold(project);
     let out = manifest.out(project);
     let folder = out.parent().unwrap_or(project);
     fs::create_dir_all(folder).map_err(BuildError::at(folder))?;

@@ -1,4 +1,5 @@
-//! Supplies the libraries of `guest/`, which no registry has: this program carries them, and unpacks them into an ignored folder.
+//! Supplies the libraries of `guest/`, which no registry has: this program carries them, and unpacks them into an
+//! ignored folder.
 
 use std::{
     env, fs,
@@ -19,7 +20,8 @@ pub(crate) const COPY: &str = "telegraft";
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// Sets the `telegraft` whose store the libraries run, if this process is another program. Call it before the first build.
+/// Sets the `telegraft` whose store the libraries run, if this process is another program. Call it before the first
+/// build.
 pub fn use_program(file: PathBuf) {
     PROGRAM.get_or_init(|| file);
 }
@@ -29,7 +31,8 @@ pub(crate) fn program() -> serde_json::Value {
     PROGRAM.get_or_init(|| env::current_exe().unwrap_or_else(|_| "telegraft".into())).to_string_lossy().into()
 }
 
-/// Whether a project has its own copy of the library. Builds use that, until [`update`](crate::update()) converts the project.
+/// Whether a project has its own copy of the library. Builds use that, until [`update`](crate::update()) converts the
+/// project.
 pub fn has_copied_library(project: &Path) -> bool {
     let copy = project.join(COPY);
     copy.join("wit").is_dir() && !fs::read_link(copy).is_ok_and(|target| target.starts_with(FOLDER))
@@ -40,7 +43,8 @@ pub(crate) fn wit_folder(project: &Path) -> PathBuf {
     project.join(if has_copied_library(project) { COPY } else { FOLDER }).join("wit")
 }
 
-/// Makes [`FOLDER`] in `root` this program's library. Files that are right keep their times, so nothing is compiled again.
+/// Unpacks this program's library into [`FOLDER`] in `root`, and removes source files that it does not have. Unchanged
+/// files are not written, so they keep their modification times, and nothing is compiled again.
 pub(crate) fn supply(root: &Path, language: Language) -> Result<(), BuildError> {
     let (library, sources) = match language {
         Language::Rust => (files::RUST_LIBRARY, "guest"),

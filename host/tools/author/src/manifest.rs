@@ -133,8 +133,8 @@ pub struct Manifest {
     pub version: Option<String>,
     /// The language of the sources.
     pub language: Language,
-    /// The `.proto` file with the module's service. Empty for Rust, where the package's build script names the file, and
-    /// if the service is derived from sources in TypeScript or JavaScript.
+    /// The `.proto` file with the module's service. Empty for Rust, where the package's build script names the file,
+    /// and if the service is derived from sources in TypeScript or JavaScript.
     #[serde(default)]
     pub proto: PathBuf,
     /// The folder to which imports in `.proto` files are relative. Default: `proto`.
@@ -146,7 +146,8 @@ pub struct Manifest {
     /// The path of the component. Default: `NAME.wasm`.
     #[serde(default)]
     pub out: Option<PathBuf>,
-    /// The other modules that this one calls: their folders, or their `.proto` files. These may be outside of the project.
+    /// The other modules that this one calls: their folders, or their `.proto` files. These may be outside of the
+    /// project.
     #[serde(default)]
     pub calls: Vec<PathBuf>,
     /// How statements are checked. New projects have `checked`.
@@ -166,11 +167,11 @@ impl Manifest {
     /// Fails if there is no manifest, or if it is invalid. The error names the file.
     pub fn load(project: &Path) -> Result<Self, BuildError> {
         let file = project.join(MANIFEST_FILE);
-        let wrong = |why: String| BuildError::invalid(&file, why);
+        let invalid = |why: String| BuildError::invalid(&file, why);
         let text = match telegraft_ports::input::text(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(wrong(
+                return Err(invalid(
                     "the file does not exist, so this is not a module's folder; create one with `telegraft module new NAME`"
                         .to_owned(),
                 ));
@@ -180,33 +181,33 @@ impl Manifest {
         let mut table = DeTable::parse(&text).map_err(|error| BuildError::invalid(&file, error))?;
         let is_application = APPLICATION_KEYS.iter().filter_map(|key| table.get_mut().remove(*key)).count() > 0;
         if is_application && !table.get_ref().contains_key("language") {
-            return Err(wrong("it describes an application, and no module: name a module's folder, or run `telegraft dev` or `telegraft deploy`".to_owned()));
+            return Err(invalid("it describes an application, and no module: name a module's folder, or run `telegraft dev` or `telegraft deploy`".to_owned()));
         }
         let manifest = Self::deserialize(toml::Deserializer::from(table)).map_err(|mut error| {
             error.set_input(Some(&text));
             BuildError::invalid(&file, error)
         })?;
-        check_name(&manifest.name).map_err(&wrong)?;
+        check_name(&manifest.name).map_err(&invalid)?;
         if manifest.language == Language::Rust {
             if !manifest.proto.as_os_str().is_empty() {
-                return Err(wrong(
+                return Err(invalid(
                     "remove the key proto: it is for other languages; in Rust the package's build.rs names the file"
                         .to_owned(),
                 ));
             }
             if !manifest.calls.is_empty() {
-                return Err(wrong(
+                return Err(invalid(
                     "remove the key calls: in Rust the package's build.rs names such a file, with Builder::calling"
                         .to_owned(),
                 ));
             }
         } else if manifest.language == Language::Python && manifest.proto.as_os_str().is_empty() {
-            return Err(wrong(
+            return Err(invalid(
                 "the key proto is missing: set it to the .proto file with the module's service".to_owned(),
             ));
         }
         if manifest.sql == Sql::Checked && !manifest.language.uses_node() {
-            return Err(wrong(
+            return Err(invalid(
                 "remove the key sql: only builds in TypeScript and JavaScript check statements".to_owned(),
             ));
         }
@@ -215,7 +216,7 @@ impl Manifest {
         for path in paths.into_iter().flatten() {
             let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
             if !inside || path.as_os_str().is_empty() {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "the path {:?} must be relative and inside the module's folder",
                     path.display()
                 )));
@@ -239,10 +240,11 @@ impl Manifest {
 ///
 /// Returns a message that says what is wrong with the name.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let letters = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
-    let shape =
+    let has_valid_characters =
+        name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    let has_valid_shape =
         name.starts_with(|first: char| first.is_ascii_lowercase()) && !name.ends_with('-') && !name.contains("--");
-    if !letters || !shape || name.len() > NAME_BYTES_MAX {
+    if !has_valid_characters || !has_valid_shape || name.len() > NAME_BYTES_MAX {
         return Err(format!(
             "{name:?} is not a valid name: use at most {NAME_BYTES_MAX} lowercase letters, digits and single hyphens, starting with a letter, for example my-poll"
         ));

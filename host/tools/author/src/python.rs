@@ -69,8 +69,8 @@ const GLIBC_MINORS: RangeInclusive<u32> = 17..=42;
 /// The newest component, in `.telegraft`.
 const COMPONENT: &str = "component.wasm";
 
-/// A line for the environment's `.pth` file, which Python runs when it starts. The library must replace the clocks before
-/// a test imports a file that keeps one, for example as a default value.
+/// A line for the environment's `.pth` file, which Python runs when it starts. The library must replace the clocks
+/// before a test imports a file that keeps one, for example as a default value.
 const IMPORT_LIBRARY: &str =
     "import os, sys; sys.path.append(os.path.dirname(os.path.dirname(sys.prefix))); import telegraft";
 
@@ -81,64 +81,72 @@ const IMPORT_LIBRARY: &str =
 ///
 /// Fails if a tool is missing, or if a tool rejects the sources.
 pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
-    let made = Generated::of(project)?;
+    let generated = Generated::of(project)?;
     let main = main_of(project, manifest)?;
     let service = service::file_descriptor_set(project, manifest)?;
-    prepare(project, &made, say)?;
+    prepare(project, &generated, say)?;
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
-    let described = description(&manifest.name, version, &main, &service);
-    made.write("generated/telegraft_description.py", &described)?;
-    made.write("generated/telegraft_main.py", MAIN)?;
+    let description_source = description(&manifest.name, version, &main, &service);
+    generated.write("generated/telegraft_description.py", &description_source)?;
+    generated.write("generated/telegraft_main.py", MAIN)?;
     if !has_old_library(project) {
-        write_services(project, manifest, &made, say)?;
+        write_services(project, manifest, &generated, say)?;
     }
-    made.copy_sources(project, "sources")?;
+    generated.copy_sources(project, "sources")?;
     if !has_copied_library(project) {
-        made.copy_sources(&project.join(library::FOLDER).join("telegraft"), "sources/telegraft")?;
-        made.copy_sources(&wit_folder(project), "sources/telegraft/wit")?;
-        made.write("generated/telegraft_program.py", &format!("PROGRAM = {}\n", library::program()))?;
+        generated.copy_sources(&project.join(library::FOLDER).join("telegraft"), "sources/telegraft")?;
+        generated.copy_sources(&wit_folder(project), "sources/telegraft/wit")?;
+        generated.write("generated/telegraft_program.py", &format!("PROGRAM = {}\n", library::program()))?;
     }
-    // No two builds give the same bytes, and a deployment would take each for a new module.
-    let sources = made.digest_of("sources", |_| true)?;
-    let kept = made.path(COMPONENT);
-    // `requirements.txt` need not pin their versions.
-    let packages = made.digest_of(GUEST_PACKAGES, is_of_package)?;
+    // The component is reused while its inputs are unchanged. No two builds give the same bytes, so a deployment would
+    // take each new build for a new module.
+    let sources = generated.digest_of("sources", |_| true)?;
+    let cached_component = generated.path(COMPONENT);
+    // The installed files are hashed, because `requirements.txt` need not pin the packages' versions.
+    let packages = generated.digest_of(GUEST_PACKAGES, is_of_package)?;
     let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
-    let inputs = [&*sources, &packages, &described, &callees, MAIN, WRITE_SERVICES];
-    if !made.is_made_from(COMPONENT, &inputs) || !kept.is_file() {
-        made.made_from(COMPONENT, &[])?;
-        build_component(project, &made, &kept, say)?;
-        made.made_from(COMPONENT, &inputs)?;
+    let inputs = [&*sources, &packages, &description_source, &callees, MAIN, WRITE_SERVICES];
+    if !generated.is_made_from(COMPONENT, &inputs) || !cached_component.is_file() {
+        // Invalidate the stamp first, so that a build that fails halfway is not taken for a complete one.
+        generated.made_from(COMPONENT, &[])?;
+        build_component(project, &generated, &cached_component, say)?;
+        generated.made_from(COMPONENT, &inputs)?;
     }
-    told(&made, NOTES).lines().for_each(say);
-    fs::copy(&kept, out).map_err(BuildError::at(out))?;
+    told(&generated, NOTES).lines().for_each(say);
+    fs::copy(&cached_component, out).map_err(BuildError::at(out))?;
     Ok(Digest::of(inputs.join("\0").as_bytes()).to_string())
 }
 
 /// Whether an installed file is a package's own. Those that pip and Python add have times, and paths of this computer.
 fn is_of_package(place: &Path) -> bool {
-    let is_about = place.parent().and_then(Path::extension).is_some_and(|ending| ending == "dist-info");
-    place != Path::new("bin") && !place.ends_with("__pycache__") && (!is_about || place.ends_with("METADATA"))
+    let is_in_dist_info = place.parent().and_then(Path::extension).is_some_and(|ending| ending == "dist-info");
+    place != Path::new("bin") && !place.ends_with("__pycache__") && (!is_in_dist_info || place.ends_with("METADATA"))
 }
 
-fn build_component(project: &Path, made: &Generated, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+/// Runs componentize-py, and runs it again if the first run had the wrong world, or had to compile packages.
+fn build_component(
+    project: &Path,
+    generated: &Generated,
+    out: &Path,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
     say("Building a component from Python and the module");
-    let packages = made.path(GUEST_PACKAGES);
+    let packages = generated.path(GUEST_PACKAGES);
     let compiled = compiled_in(&packages)?;
     // Only the sources know their world, and only while componentize-py runs them. It is usually the same as last time.
-    let guessed = needed_world(made).unwrap_or(component::world(false));
-    componentize(project, guessed, made, out, say)?;
-    let world = needed_world(made)?;
-    if world != guessed {
+    let guessed_world = needed_world(generated).unwrap_or(component::world(false));
+    componentize(project, guessed_world, generated, out, say)?;
+    let world = needed_world(generated)?;
+    if world != guessed_world {
         say("The module has gained or lost its downgrade or its files; building the component again (only this time)");
-        componentize(project, world, made, out, say)?;
+        componentize(project, world, generated, out, say)?;
     } else if has_old_library(project) && compiled_in(&packages)? > compiled {
         // The component contains Python's memory after the imports, and compiling the packages leaves megabytes of
         // garbage in it, which only later libraries clear. They are compiled now, so a second run only loads them.
         say("The packages are compiled now; building the component again, which makes it smaller (only this time)");
-        componentize(project, world, made, out, say)?;
+        componentize(project, world, generated, out, say)?;
     }
-    if needed_world(made)? != world {
+    if needed_world(generated)? != world {
         return Err(BuildError::component(out, "it has a downgrade or files in one import, and none in another"));
     }
     Ok(())
@@ -148,17 +156,17 @@ fn build_component(project: &Path, made: &Generated, out: &Path, say: &mut dyn F
 fn write_services(
     project: &Path,
     manifest: &Manifest,
-    made: &Generated,
+    generated: &Generated,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     let described = service::with_callees(project, manifest)?;
     // Without this file, mypy takes no types from the package.
-    made.write("generated/telegraft_services/py.typed", "")?;
-    let descriptors = made.path("generated/services.binpb");
+    generated.write("generated/telegraft_services/py.typed", "")?;
+    let descriptors = generated.path("generated/services.binpb");
     fs::write(&descriptors, described).map_err(BuildError::at(&descriptors))?;
-    let mut command = Command::new(made.path("venv/bin/python"));
+    let mut command = Command::new(generated.path("venv/bin/python"));
     command.args(["-I", "-c", WRITE_SERVICES]).arg(descriptors);
-    command.arg(made.path("generated/telegraft_services/__init__.py"));
+    command.arg(generated.path("generated/telegraft_services/__init__.py"));
     tool::run(&mut command, "the generator of telegraft_services", GET_PYTHON, say)
 }
 
@@ -168,49 +176,49 @@ fn has_old_library(project: &Path) -> bool {
 }
 
 /// The world that the sources needed when they were last imported.
-fn needed_world(made: &Generated) -> Result<&'static str, BuildError> {
-    let file = made.path(WORLD);
+fn needed_world(generated: &Generated) -> Result<&'static str, BuildError> {
+    let file = generated.path(WORLD);
     let world = fs::read_to_string(&file).map_err(BuildError::at(file))?;
     Ok(component::WORLDS.into_iter().find(|known| *known == world).unwrap_or(component::world(false)))
 }
 
-/// The text of a file that the library may have written.
-fn told(made: &Generated, name: &str) -> String {
-    fs::read_to_string(made.path(name)).unwrap_or_default()
+/// The text of a file in which the library reports to the build, such as [`NOTES`]. Empty if there is no such file.
+fn told(generated: &Generated, name: &str) -> String {
+    fs::read_to_string(generated.path(name)).unwrap_or_default()
 }
 
 /// Runs componentize-py on the prepared folders.
 fn componentize(
     project: &Path,
     world: &str,
-    made: &Generated,
+    generated: &Generated,
     out: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let mut command = Command::new(made.path("venv/bin/componentize-py"));
+    let mut command = Command::new(generated.path("venv/bin/componentize-py"));
     // The command runs in the current folder, because `out` and the WIT folder may be relative to it.
     command.arg("--wit-path").arg(wit_folder(project));
     command.args(["--world", world, "--quiet", "componentize", "--stub-wasi"]);
     for folder in ["sources", "generated"] {
-        command.arg("--python-path").arg(made.path(folder));
+        command.arg("--python-path").arg(generated.path(folder));
     }
     command.arg("--output").arg(out).arg("telegraft_main");
     // componentize-py takes packages only from this environment.
-    command.env("VIRTUAL_ENV", made.path("guest")).env_remove("PYTHONPATH").env_remove("PYTHONHOME");
+    command.env("VIRTUAL_ENV", generated.path("guest")).env_remove("PYTHONPATH").env_remove("PYTHONHOME");
     // The backtrace of componentize-py would hide the module's.
     command.env("RUST_BACKTRACE", "0");
-    made.write(NOTES, "")?;
-    made.write(FAILURE, "")?;
+    generated.write(NOTES, "")?;
+    generated.write(FAILURE, "")?;
     let advice = "remove the module's folder .telegraft, and build again";
     match tool::run(&mut command, "componentize-py", advice, &mut |_| {}) {
         Err(BuildError::ToolFailed { tool, status, output }) => {
             // The tool's own output has the frames of the tool and of the library.
-            let failure = told(made, FAILURE);
-            let output = if failure.is_empty() { output } else { told(made, NOTES) + &failure };
+            let failure = told(generated, FAILURE);
+            let output = if failure.is_empty() { output } else { told(generated, NOTES) + &failure };
             output.lines().for_each(say);
             Err(BuildError::ToolFailed { tool, status, output })
         }
-        ran => ran,
+        result => result,
     }
 }
 
@@ -233,9 +241,9 @@ fn compiled_in(folder: &Path) -> Result<usize, BuildError> {
 fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
     let main = manifest.main.clone().unwrap_or_else(|| PathBuf::from("module.py"));
     let file = project.join(&main);
-    let wrong = |why: &str| BuildError::invalid(&file, why);
+    let invalid = |why: &str| BuildError::invalid(&file, why);
     if !file.is_file() {
-        return Err(wrong("the file does not exist; set `main` in telegraft.toml to the module's source"));
+        return Err(invalid("the file does not exist; set `main` in telegraft.toml to the module's source"));
     }
     let stem = main.with_extension("");
     let parts: Vec<_> = stem.iter().map(|part| part.to_string_lossy()).filter(|part| part != ".").collect();
@@ -244,7 +252,7 @@ fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
             && part.chars().all(|letter| letter.is_alphanumeric() || letter == '_')
     };
     if main.extension().is_none_or(|ending| ending != "py") || !parts.iter().all(|part| is_name(part)) {
-        return Err(wrong(
+        return Err(invalid(
             "Python cannot import a file of this name; set `main` in telegraft.toml to the module's source",
         ));
     }
@@ -252,7 +260,7 @@ fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
 }
 
 /// Creates the Python environments if their inputs have changed.
-fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+fn prepare(project: &Path, generated_folder: &Generated, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     let requirements = |name: &str| {
         let file = project.join(name);
         telegraft_ports::input::text(&file).map(|text| (file.clone(), text)).map_err(BuildError::at(file))
@@ -260,36 +268,36 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     let (build_file, build) = requirements("requirements-build.txt")?;
     let (guest_file, guest) = requirements("requirements.txt")?;
     let interpreter = interpreter();
-    let start = if has_old_library(project) {
+    let startup_lines = if has_old_library(project) {
         String::new()
     } else if has_copied_library(project) {
         IMPORT_LIBRARY.to_owned()
     } else {
-        format!("{}\n{IMPORT_LIBRARY}", made.path("library").display())
+        format!("{}\n{IMPORT_LIBRARY}", generated_folder.path("library").display())
     };
     let build = build + &named_files(&build_file);
     let guest = guest + &named_files(&guest_file);
-    let texts = [&*interpreter.to_string_lossy(), &build, &guest, &start, PREPARE_PACKAGES];
-    let python = made.path("venv/bin/python");
-    if made.is_made_from("python", &texts) && python.exists() {
+    let texts = [&*interpreter.to_string_lossy(), &build, &guest, &startup_lines, PREPARE_PACKAGES];
+    let python = generated_folder.path("venv/bin/python");
+    if generated_folder.is_made_from("python", &texts) && python.exists() {
         return Ok(());
     }
     require(&interpreter)?;
 
     say("Creating the module's Python environment in .telegraft (once; downloads about 30 MB)");
     let mut command = Command::new(&interpreter);
-    command.args(["-m", "venv", "--clear"]).arg(made.path("venv"));
+    command.args(["-m", "venv", "--clear"]).arg(generated_folder.path("venv"));
     tool::run(&mut command, "python -m venv", GET_PYTHON, say)?;
     tool::run(pip(&python).arg("--requirement").arg(build_file), GET_PACKAGES, GET_PYTHON, say)?;
-    install_packages(project, made, &guest_file, say)?;
+    install_packages(project, generated_folder, &guest_file, say)?;
 
     // Makes the packages visible to native tests.
     let site = site_packages(&python)?.join("telegraft.pth");
-    let packages = made.path(GUEST_PACKAGES);
-    let generated = made.path("generated");
-    let lines = format!("{}\n{}\n{start}\n", packages.display(), generated.display());
+    let packages = generated_folder.path(GUEST_PACKAGES);
+    let generated = generated_folder.path("generated");
+    let lines = format!("{}\n{}\n{startup_lines}\n", packages.display(), generated.display());
     fs::write(&site, lines).map_err(BuildError::at(&site))?;
-    made.made_from("python", &texts)
+    generated_folder.made_from("python", &texts)
 }
 
 /// The digests of the files that requirements name.
@@ -299,9 +307,9 @@ fn named_files(requirements: &Path) -> String {
 
 /// The files that requirements name at any depth, with their digests: further requirements, constraints and wheels.
 pub(crate) fn files_named_in(requirements: &Path) -> BTreeMap<PathBuf, String> {
-    let mut waiting = vec![requirements.to_owned()];
-    let mut found = BTreeMap::new();
-    while let Some(file) = waiting.pop() {
+    let mut pending = vec![requirements.to_owned()];
+    let mut digests = BTreeMap::new();
+    while let Some(file) = pending.pop() {
         let text = telegraft_ports::input::text(&file).unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split('#').next());
         for word in lines.flat_map(|line| line.split([' ', '\t', '='])) {
@@ -309,24 +317,24 @@ pub(crate) fn files_named_in(requirements: &Path) -> BTreeMap<PathBuf, String> {
             if let Ok(named) = file.with_file_name(name).canonicalize()
                 && named.is_file()
                 && let Ok(content) = fs::read(&named)
-                && found.insert(named.clone(), Digest::of(&content).to_string()).is_none()
+                && digests.insert(named.clone(), Digest::of(&content).to_string()).is_none()
             {
-                waiting.push(named);
+                pending.push(named);
             }
         }
     }
-    found
+    digests
 }
 
 /// Installs the component's packages.
 fn install_packages(
     project: &Path,
-    made: &Generated,
+    generated: &Generated,
     requirements: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let python = made.path("venv/bin/python");
-    let packages = made.clear(GUEST_PACKAGES)?;
+    let python = generated.path("venv/bin/python");
+    let packages = generated.clear(GUEST_PACKAGES)?;
     fs::create_dir_all(&packages).map_err(BuildError::at(&packages))?;
     let mut command = pip(&python);
     command.args(["--only-binary=:all:", "--no-compile", "--python-version", GUEST_PYTHON]);
@@ -348,7 +356,7 @@ fn install_packages(
             say(advice);
             return Err(BuildError::ToolFailed { tool, status, output: format!("{output}\n{advice}") });
         }
-        ran => ran?,
+        result => result?,
     }
     let mut command = Command::new(&python);
     // With `-I`, no file in the current folder can take the place of a part of Python's library.

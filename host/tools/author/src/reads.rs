@@ -26,7 +26,8 @@ const CARGO_SETTINGS: [&str; 6] =
 const NODE_SETTINGS: [&str; 4] = ["package.json", "package-lock.json", "pnpm-lock.yaml", "pnpm-workspace.yaml"];
 const TYPESCRIPT_SETTINGS: [&str; 2] = ["tsconfig.json", "jsconfig.json"];
 
-/// The files and folders that the last build of a module has read, wherever they are. If they are unknown, its whole folder.
+/// The files and folders that the last build of a module has read, wherever they are. If they are unknown, its whole
+/// folder.
 pub fn read_by(module: &Path) -> Vec<PathBuf> {
     let (Ok(manifest), Ok(module)) = (Manifest::load(module), module.canonicalize()) else {
         return vec![module.to_owned()];
@@ -44,12 +45,15 @@ pub fn read_by(module: &Path) -> Vec<PathBuf> {
     own(&module, &read)
 }
 
-/// The real paths of those that exist, and that no tool has written.
+/// Resolves paths relative to `module`, and returns the canonical paths of those that exist and are not the output of a
+/// tool.
 fn own(module: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
-    let is_made = |part: &OsStr| part == ".telegraft" || GENERATED.iter().any(|name| part == *name);
+    let is_generated = |part: &OsStr| part == ".telegraft" || GENERATED.iter().any(|name| part == *name);
     let is_source = |path: &PathBuf| {
+        // Only the part after the common prefix counts, because the module itself may be inside a folder such as
+        // `target`.
         let shared = path.iter().zip(module.iter()).take_while(|(one, other)| one == other).count();
-        !path.iter().skip(shared).any(is_made)
+        !path.iter().skip(shared).any(is_generated)
     };
     paths.iter().filter_map(|path| module.join(path).canonicalize().ok()).filter(is_source).collect()
 }
@@ -98,17 +102,20 @@ fn read_by_node(module: &Path, manifest: &Manifest) -> Vec<PathBuf> {
     with_node_settings(module, &read)
 }
 
-/// A copied library lists nothing. Asking its tools would slow down each edit, so their answer stays while the imports do.
+/// The files that the build of a project with a copied library reads. Such a library does not list them, so its bundler
+/// and compiler are asked. That is slow, so the answer is cached in `.telegraft/imports.json` until the imports may
+/// have changed.
 fn read_by_copy(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
     let file = module.join(".telegraft/imports.json");
-    let (noted, earlier): (String, Vec<PathBuf>) = serde_json::from_str(&text(&file)).unwrap_or_default();
-    let state = state_of_imports(module, &earlier);
-    if state == noted {
-        return Some(earlier);
+    let (cached_state, cached_files): (String, Vec<PathBuf>) = serde_json::from_str(&text(&file)).unwrap_or_default();
+    let state = state_of_imports(module, &cached_files);
+    if state == cached_state {
+        return Some(cached_files);
     }
     let Some(listed) = ask_tools(module, manifest) else {
-        // The mistake may be in an earlier source outside of the folder.
-        return Some([earlier, vec![module.to_owned(), main_of(module, manifest).ok()?]].concat());
+        // The tools have failed on a mistake, which may be in a source outside of the folder. So keep watching these
+        // too.
+        return Some([cached_files, vec![module.to_owned(), main_of(module, manifest).ok()?]].concat());
     };
     let read = with_node_settings(module, &listed);
     fs::write(file, json!([state, serde_json::to_value(&read).ok()?]).to_string()).ok().map(|()| read)
@@ -134,8 +141,8 @@ fn state_of_imports(module: &Path, sources: &[PathBuf]) -> String {
 fn ask_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
     let run = |tool: &str, flags: &str, file: &Path| {
         let mut command = Command::new(installed(module, tool)?);
-        let ran = command.current_dir(module).args(flags.split(' ')).arg(file).output().ok()?;
-        String::from_utf8(ran.stdout).ok().filter(|_| ran.status.success())
+        let output = command.current_dir(module).args(flags.split(' ')).arg(file).output().ok()?;
+        if output.status.success() { String::from_utf8(output.stdout).ok() } else { None }
     };
     let flags =
         "--bundle --format=esm --external:telegraft:* --outdir=.telegraft/listed --metafile=.telegraft/listed.json";
@@ -155,24 +162,25 @@ fn ask_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
 pub fn with_node_settings(project: &Path, sources: &[PathBuf]) -> Vec<PathBuf> {
     let project = project.canonicalize().unwrap_or_else(|_| project.to_owned());
     let sources = own(&project, sources);
-    let mut waiting = around(&sources, &TYPESCRIPT_SETTINGS);
-    let mut found = BTreeSet::new();
-    while let Some(file) = waiting.pop() {
-        if !found.insert(file.clone()) {
+    let mut pending = around(&sources, &TYPESCRIPT_SETTINGS);
+    let mut settings_files = BTreeSet::new();
+    while let Some(file) = pending.pop() {
+        if !settings_files.insert(file.clone()) {
             continue;
         }
-        // The file may have comments, so it is not parsed. The key has a string, or a list of them.
+        // Follow the key `extends`, which has a string or a list of strings. The file may have comments, so it is not
+        // parsed: each quoted text up to the next key is tried as a path.
         let settings = text(&file);
         let folder = file.parent().unwrap_or(&project);
         let values = settings.split("\"extends\"").skip(1).filter_map(|rest| rest.split("\":").next());
         for base in values.flat_map(|value| value.split('"')) {
             let names = ["", ".json", "/tsconfig.json"].map(|ending| format!("{base}{ending}"));
             let places = names.iter().flat_map(|name| [Some(folder.join(name)), installed(folder, name)]);
-            waiting.extend(places.filter_map(|place| place?.canonicalize().ok()).filter(|place| place.is_file()));
+            pending.extend(places.filter_map(|place| place?.canonicalize().ok()).filter(|place| place.is_file()));
         }
     }
-    let found: Vec<PathBuf> = found.into_iter().collect();
-    [around(&sources, &NODE_SETTINGS), own(&project, &found), sources].concat()
+    let settings_files: Vec<PathBuf> = settings_files.into_iter().collect();
+    [around(&sources, &NODE_SETTINGS), own(&project, &settings_files), sources].concat()
 }
 
 #[cfg(test)]

@@ -30,15 +30,17 @@ pub struct Scaffolded {
     pub files: Vec<PathBuf>,
 }
 
-/// Creates a project with a working example. The folder must be empty or not exist. A module in TypeScript or JavaScript
-/// uses the packages of a project around it.
+/// Creates a project with a working example. The folder must be empty or not exist. A module in TypeScript or
+/// JavaScript uses the packages of a project around it.
 ///
 /// # Errors
 ///
 /// Fails if the name is invalid, the folder is not empty, or a file operation fails.
 pub fn new(name: &str, language: Language, folder: &Path) -> Result<Scaffolded, BuildError> {
     let mut files = files_of(name, language)?;
-    if let Some(root) = packages::root_of(folder).filter(|_| language.uses_node()) {
+    if language.uses_node()
+        && let Some(root) = packages::root_of(folder)
+    {
         let config = root.join("tsconfig.json").exists().then_some("tsconfig.json");
         for shared in ["package.json", "package-lock.json", ".npmrc"].into_iter().chain(config) {
             files.remove(Path::new(shared));
@@ -81,17 +83,18 @@ fn files_of_application(name: &str) -> Result<Files, BuildError> {
     }
     for file in APPLICATION {
         let (place, bytes) = in_project(file, name, Language::Typescript)?;
-        let own = files.entry(place.clone()).or_default();
-        if own.is_empty() || place.extension().is_none_or(|ending| ending != "json") {
-            own.extend(bytes);
+        let content = files.entry(place.clone()).or_default();
+        // A file that both templates have is merged if it is JSON, and concatenated otherwise.
+        if content.is_empty() || place.extension().is_none_or(|ending| ending != "json") {
+            content.extend(bytes);
         } else {
-            *own = merged(own, &bytes).map_err(|error| BuildError::invalid(place, error))?;
+            *content = merged(content, &bytes).map_err(|error| BuildError::invalid(place, error))?;
         }
     }
     Ok(files)
 }
 
-/// A JSON object with the keys of another one, and with the keys of that one's objects in its own.
+/// Merges the JSON object `more` into `own`, two levels deep. For any other value, that of `more` wins.
 fn merged(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut own: Map<String, Value> = serde_json::from_slice(own)?;
     for (key, value) in serde_json::from_slice::<Map<String, Value>>(more)? {
@@ -112,7 +115,7 @@ fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Re
     for (place, bytes) in &files {
         write(&folder.join(place), bytes)?;
     }
-    let root = packages::root_of(folder).filter(|_| language.uses_node());
+    let root = if language.uses_node() { packages::root_of(folder) } else { None };
     library::supply(root.as_deref().unwrap_or(folder), language)?;
     Ok(Scaffolded { folder: folder.to_owned(), files: files.into_keys().collect() })
 }

@@ -15,7 +15,8 @@ pub fn is_derived(manifest: &Manifest) -> bool {
     matches!(manifest.language, Language::Typescript | Language::Javascript) && manifest.proto.as_os_str().is_empty()
 }
 
-/// The place in `.telegraft` from which a derived service is compiled. Protobuf and clients tell files apart by their names.
+/// The place in `.telegraft` from which a derived service is compiled. Protobuf and clients tell files apart by their
+/// names.
 pub(crate) fn derived_file(manifest: &Manifest) -> String {
     format!("proto/{}.proto", manifest.name.replace('-', "_"))
 }
@@ -28,17 +29,17 @@ fn source(project: &Path, manifest: &Manifest) -> (PathBuf, PathBuf) {
     (project.join(&manifest.proto_root), project.join(&manifest.proto))
 }
 
-/// Compiles the manifest's `.proto` file, or the one that the last build has derived. Returns the serialized `google.protobuf.FileDescriptorSet` of the file and
-/// its imports, which a module's `describe` returns.
+/// Compiles the manifest's `.proto` file, or the one that the last build has derived. Returns the serialized
+/// `google.protobuf.FileDescriptorSet` of the file and its imports, which a module's `describe` returns.
 ///
 /// # Errors
 ///
 /// Fails if a file is missing or invalid, or if no module can implement the service.
 pub fn file_descriptor_set(project: &Path, manifest: &Manifest) -> Result<Vec<u8>, BuildError> {
     let (_, file) = source(project, manifest);
-    let wrong = |why: String| BuildError::invalid(&file, why);
+    let invalid = |why: String| BuildError::invalid(&file, why);
     if !file.is_file() {
-        return Err(wrong("the file does not exist; set `proto` in telegraft.toml to the .proto file".to_owned()));
+        return Err(invalid("the file does not exist; set `proto` in telegraft.toml to the .proto file".to_owned()));
     }
     builder(project, manifest)?.describe(&[&file]).map_err(|error| BuildError::invalid(&file, error))
 }
@@ -49,25 +50,27 @@ pub(crate) fn with_callees(project: &Path, manifest: &Manifest) -> Result<Vec<u8
     builder(project, manifest)?.describe_all(&[&file]).map_err(|error| BuildError::invalid(&file, error))
 }
 
+/// A compiler for the module's `.proto` file and those of the modules that it calls. Fails if two different files have
+/// one name.
 fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
     let (root, file) = source(project, manifest);
     let mut files = BTreeMap::from([(name_below(&file, &root), file)]);
     let mut builder = Builder::new().include(root);
     for called in &manifest.calls {
-        let wrong = |why: &str| {
+        let invalid = |why: &str| {
             BuildError::invalid(project.join(MANIFEST_FILE), format!("`calls` has {}, {why}", called.display()))
         };
         let place = project
             .join(called)
             .canonicalize()
-            .map_err(|_| wrong("which does not exist: name a module's folder, or its .proto file"))?;
+            .map_err(|_| invalid("which does not exist: name a module's folder, or its .proto file"))?;
         let (root, file) = if place.is_dir() {
             source(&place, &Manifest::load(&place)?)
         } else {
             (place.parent().unwrap_or(&place).to_owned(), place.clone())
         };
         if !file.is_file() {
-            return Err(wrong("whose manifest has no `proto`: name its .proto file"));
+            return Err(invalid("whose manifest has no `proto`: name its .proto file"));
         }
         let name = name_below(&file, &root);
         let other = files.insert(name.clone(), file.clone());
@@ -76,7 +79,7 @@ fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
         {
             let name = name.display();
             let other = other.display();
-            return Err(wrong(&format!(
+            return Err(invalid(&format!(
                 "whose file {name} has the same name as {other}. Protobuf tells files apart by their names, so rename \
                  one of them, also in `proto` of its {MANIFEST_FILE}"
             )));

@@ -98,6 +98,7 @@ pub fn project_of(path: &Path) -> Option<PathBuf> {
         .then(|| path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned())
 }
 
+/// A file's modification time and size, by which a change is recognized.
 fn stamp(metadata: &Metadata) -> (Option<SystemTime>, u64) {
     (metadata.modified().ok(), metadata.len())
 }
@@ -123,7 +124,7 @@ fn scan_folder(
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => scan_folder(&path, root, except, seen),
             Ok(metadata) => {
-                let linked = metadata.is_symlink().then(|| fs::metadata(&path).ok()).flatten();
+                let linked = if metadata.is_symlink() { fs::metadata(&path).ok() } else { None };
                 let metadata = linked.filter(Metadata::is_file).unwrap_or(metadata);
                 seen.insert(path.strip_prefix(root).unwrap_or(&path).to_owned(), stamp(&metadata));
             }

@@ -56,8 +56,8 @@ pub fn run(command: &mut Command, tool: &str, advice: &str, say: &mut dyn FnMut(
 /// Fails if the program cannot be run.
 pub fn says_yes(command: &mut Command) -> Result<bool, BuildError> {
     let program = command.get_program().to_owned();
-    let ran = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    Ok(ran.map_err(BuildError::at(program))?.success())
+    let status = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    Ok(status.map_err(BuildError::at(program))?.success())
 }
 
 fn forward_lines(stream: impl Read + Send + 'static, lines: Sender<String>) -> thread::JoinHandle<()> {

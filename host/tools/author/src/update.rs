@@ -1,5 +1,5 @@
-//! Converts a project with a copied library to the one that this program supplies. Nothing that the author has written is lost, and
-//! the folder `telegraft` then forwards to the library, so that sources and scripts work unchanged.
+//! Converts a project with a copied library to the one that this program supplies. Nothing that the author has written
+//! is lost, and the folder `telegraft` then forwards to the library, so that sources and scripts work unchanged.
 
 use std::{
     fs,
@@ -20,8 +20,8 @@ use crate::{
 /// The file with the packages that build a project in Python.
 const PYTHON_TOOLS: &str = "requirements-build.txt";
 
-/// A copy's record of its files as they were written: on each line a SHA-256, two spaces, and a path in the project. Release
-/// 021b4586 wrote none.
+/// A copy's record of its files as they were written: on each line a SHA-256, two spaces, and a path in the project.
+/// Release 021b4586 wrote none.
 const RECORD: &str = "telegraft/digests.txt";
 
 /// What sources and scripts in TypeScript and JavaScript import from a copy.
@@ -94,10 +94,10 @@ pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Updated, Buil
     if manifest.language == Language::Python {
         let template = files_of(&manifest.name, manifest.language)?.remove(Path::new(PYTHON_TOOLS)).unwrap_or_default();
         let file = project.join(PYTHON_TOOLS);
-        let ours =
+        let requirements =
             if file.exists() { fs::read_to_string(&file).map_err(BuildError::at(&file))? } else { String::new() };
-        let merged = with_tools(&ours, &String::from_utf8_lossy(&template));
-        if merged != ours {
+        let merged = with_tools(&requirements, &String::from_utf8_lossy(&template));
+        if merged != requirements {
             write(&file, merged.as_bytes())?;
             updated.written.push(PYTHON_TOOLS.into());
         }
@@ -119,7 +119,7 @@ fn depend_on_library(
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     let uses_node = manifest.language.uses_node();
-    if let Some(root) = packages::root_of(project).filter(|_| uses_node) {
+    if uses_node && let Some(root) = packages::root_of(project) {
         return packages::supply(&root);
     }
     library::supply(project, manifest.language)?;
@@ -141,7 +141,8 @@ fn depend_on_library(
     Ok(())
 }
 
-/// Whether a project was written for a copy, and its repository has neither that nor what forwards from it.
+/// Whether a project was written for a copied library, but has no folder `telegraft`: neither the copy nor the
+/// forwarders.
 fn lacks_forwarders(project: &Path, manifest: &Manifest) -> bool {
     if fs::symlink_metadata(project.join(COPY)).is_ok() {
         return false;
@@ -185,7 +186,8 @@ fn remove_copy(project: &Path, updated: &mut Updated) -> Result<(), BuildError> 
 fn forward(project: &Path, language: Language, updated: &mut Updated) -> Result<(), BuildError> {
     if language.uses_node() {
         let outer = FORWARDERS.map(|(place, source)| (PathBuf::from(place), source.to_owned()));
-        for (place, source) in outer.into_iter().chain(INNER_FILES.map(inner_forwarder)) {
+        let inner = INNER_FILES.map(|(name, bound_exports)| inner_forwarder(name, bound_exports));
+        for (place, source) in outer.into_iter().chain(inner) {
             write(&project.join(&place), source.as_bytes())?;
             updated.removed.retain(|removed| *removed != place);
             updated.written.push(place);
@@ -199,16 +201,16 @@ fn forward(project: &Path, language: Language, updated: &mut Updated) -> Result<
 }
 
 /// The path and the source of what replaces one of [`INNER_FILES`].
-fn inner_forwarder((name, bound): (&str, &str)) -> (PathBuf, String) {
+fn inner_forwarder(name: &str, bound: &str) -> (PathBuf, String) {
     let more = if bound.is_empty() { String::new() } else { format!("export {{ {bound} }} from \"./index.js\";\n") };
     (format!("{COPY}/{name}.ts").into(), format!("export * from \"@telegraft/module/inner/{name}\";\n{more}"))
 }
 
 /// A project's requirements, in which those of `template` replace the ones for the same packages, or are added.
-fn with_tools(ours: &str, template: &str) -> String {
+fn with_tools(requirements: &str, template: &str) -> String {
     let package =
         |line: &str| line.chars().take_while(|it| it.is_alphanumeric() || "-_.".contains(*it)).collect::<String>();
-    let mut lines: Vec<&str> = ours.lines().collect();
+    let mut lines: Vec<&str> = requirements.lines().collect();
     for tool in template.lines().filter(|line| !package(line).is_empty()) {
         match lines.iter_mut().find(|line| package(line).eq_ignore_ascii_case(&package(tool))) {
             Some(line) => *line = tool,

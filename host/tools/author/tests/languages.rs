@@ -20,12 +20,12 @@ use crate::rig::{EPOCH_US, Rig, build, component, edit, is_read, json_to_bytes, 
 /// The content of `poll.toml`: calls with their expected answers.
 #[derive(Deserialize)]
 struct Table {
-    call: Vec<Expected>,
+    call: Vec<ExpectedCall>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Expected {
+struct ExpectedCall {
     method: String,
     #[serde(default)]
     request: Option<String>,
@@ -141,7 +141,8 @@ fn code_of(name: &str) -> Result<Code> {
 }
 
 /// Checks the same calls as in Rust, the project's own tests, and the effect of mistakes.
-fn check(language: Language, tests: &[&str], main: &str, (named, unnamed): (&str, &str)) -> Result<()> {
+/// Replacing the text `named` with `unnamed` in the file `main` leaves the method ClosePoll without a function.
+fn check(language: Language, tests: &[&str], main: &str, named: &str, unnamed: &str) -> Result<()> {
     let (_folder, project) = project(language)?;
     let module = std::fs::read(project.folder.join("poll.wasm"))?;
     let ours = play(telegraft_modules::POLL)?;
@@ -268,8 +269,9 @@ fn check_backfills(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The project's
-/// first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for all of it.)
+/// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The
+/// project's first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for
+/// all of it.)
 fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
     let (source, named, unnamed) = match main {
         "module.py" => (include_str!("mirror/module.py"), "method=\"Users/Create\"", "method=\"Create\""),
@@ -401,11 +403,12 @@ fn the_poll_in_python_gives_the_same_answers_as_in_rust() -> Result<()> {
         Language::Python,
         &[".telegraft/venv/bin/python", "-m", "unittest"],
         "module.py",
-        ("@module.command\ndef close_poll", "def close_poll"),
+        "@module.command\ndef close_poll",
+        "def close_poll",
     )
 }
 
 #[test]
 fn the_poll_in_javascript_gives_the_same_answers_as_in_rust() -> Result<()> {
-    check(Language::Javascript, &["npm", "test"], "module.js", ("createPoll, vote, closePoll }", "createPoll, vote }"))
+    check(Language::Javascript, &["npm", "test"], "module.js", "createPoll, vote, closePoll }", "createPoll, vote }")
 }

@@ -1,5 +1,6 @@
-//! A module in Python makes each usual mistake, and the message must name the cause. It also uses clocks, random sources and
-//! packages, and makes calls. One component serves for all of it, because each costs most of a minute of CPU time.
+//! A module in Python makes each usual mistake, and the message must name the cause. It also uses clocks, random
+//! sources and packages, and makes calls. One component serves for all of it, because each costs most of a minute of
+//! CPU time.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duration};
 
@@ -124,7 +125,8 @@ fn check_what_is_not_available(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// A case, its code and a part of its message, and the comments of the lines that its log must have: the innermost one first.
+/// A case, its code and a part of its message, and the comments of the lines that its log must have: the innermost one
+/// first.
 type Mistake = (&'static str, Code, &'static str, &'static [&'static str]);
 
 const MISTAKES: [Mistake; 18] = [

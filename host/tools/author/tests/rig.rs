@@ -1,5 +1,5 @@
-//! What the tests of the languages share: projects that are created and built as authors do it, and a real machine that runs
-//! their components.
+//! What the tests of the languages share: projects that are created and built as authors do it, and a real machine that
+//! runs their components.
 
 use std::{
     env,

@@ -1,6 +1,6 @@
-//! Modules in Rust as authors write them: common crates work, the clock and the random source are the entry's, and the first
-//! message of each mistake names its cause and its line. One project, `rust-module/`, has all of it. Its crates come from the
-//! network.
+//! Modules in Rust as authors write them: common crates work, the clock and the random source are the entry's, and the
+//! first message of each mistake names its cause and its line. One project, `rust-module/`, has all of it. Its crates
+//! come from the network.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +17,8 @@ use crate::rig::{Called, EPOCH_US, Rig, component, edit};
 
 const SOURCE: &str = include_str!("rust-module/lib.rs");
 
-/// With the features that `cargo add` writes. `chrono` gets the time through `js-sys`, whose version fixes that of `wasm-bindgen`.
+/// With the features that `cargo add` writes. `chrono` gets the time through `js-sys`, whose version fixes that of
+/// `wasm-bindgen`.
 const CRATES: &str = r#"[dependencies]
 chrono = "=0.4.46"
 getrandom = "=0.2.17"

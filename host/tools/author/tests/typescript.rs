@@ -1,5 +1,5 @@
-//! Modules in TypeScript: a new project passes its own checks, each mistake gets a message that names the cause, and the language's
-//! globals and some packages work. Needs node and npm, and their packages from the network.
+//! Modules in TypeScript: a new project passes its own checks, each mistake gets a message that names the cause, and
+//! the language's globals and some packages work. Needs node and npm, and their packages from the network.
 
 use std::{fs, path::Path, process::Command};
 

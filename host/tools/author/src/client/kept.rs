@@ -1,5 +1,5 @@
-//! Keeps a project's generated clients as a fresh clone would get them. Their folders may also have the author's own files, so a
-//! record tells which ones builds have written.
+//! Keeps a project's generated clients as a fresh clone would get them. Their folders may also have the author's own
+//! files, so a record tells which ones builds have written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,8 @@ use crate::{BuildError, files::write, generated::Generated};
 
 const RECORD: &str = "clients.json";
 
-/// A module has the messages of those that it calls, but not their services. Its files must not replace theirs.
+/// Whether replacing the generated file `old` with `new` would drop a service. A module has the messages of the modules
+/// that it calls, but not their services, so its version of their file must not replace their own.
 pub(super) fn loses_service(old: &str, new: &str) -> bool {
     let has_service = |text: &str| [typescript::SERVICE, rust::SERVICE].iter().any(|mark| text.contains(mark));
     has_service(old) && !has_service(new)
@@ -25,7 +26,7 @@ pub(super) fn loses_service(old: &str, new: &str) -> bool {
 /// Fails if a file cannot be written or removed.
 pub fn keep(project: &Path, files: &[(PathBuf, String)]) -> Result<(), BuildError> {
     let record = fs::read(project.join(".telegraft").join(RECORD)).unwrap_or_default();
-    let earlier: BTreeMap<PathBuf, String> = serde_json::from_slice(&record).unwrap_or_default();
+    let old_record: BTreeMap<PathBuf, String> = serde_json::from_slice(&record).unwrap_or_default();
     let mut wanted = BTreeMap::<PathBuf, &str>::new();
     for (place, text) in files {
         let place: PathBuf = place.components().filter(|part| *part != Component::CurDir).collect();
@@ -35,22 +36,30 @@ pub fn keep(project: &Path, files: &[(PathBuf, String)]) -> Result<(), BuildErro
     }
     let read = |place: &Path| fs::read_to_string(project.join(place)).ok();
     let digest = |text: &str| telegraft_ports::Digest::of(text.as_bytes()).to_string();
-    let untouched = earlier.iter().filter(|(place, noted)| read(place).is_some_and(|text| digest(&text) == **noted));
-    let own: BTreeSet<&PathBuf> = untouched.map(|(place, _)| place).collect();
-    for stale in own.iter().filter(|place| !wanted.contains_key(place.as_path())).map(|place| project.join(place)) {
+    // Only a file that is still as an earlier build wrote it may be removed: the author may have edited the others.
+    let untouched = old_record
+        .iter()
+        .filter(|(place, recorded_digest)| read(place).is_some_and(|text| digest(&text) == **recorded_digest));
+    let unedited: BTreeSet<&PathBuf> = untouched.map(|(place, _)| place).collect();
+    for stale in unedited.iter().filter(|place| !wanted.contains_key(place.as_path())).map(|place| project.join(place))
+    {
         fs::remove_file(&stale).map_err(BuildError::at(&stale))?;
     }
     for (place, text) in &wanted {
-        // Writing the same text again would make a development server reload the page.
-        if !read(place).is_some_and(|old| old == *text || (!own.contains(place) && loses_service(&old, text))) {
+        let is_kept = read(place).is_some_and(|old| {
+            // Writing the same text again would make a development server reload the page.
+            let is_unchanged = old == *text;
+            is_unchanged || (!unedited.contains(place) && loses_service(&old, text))
+        });
+        if !is_kept {
             write(&project.join(place), text.as_bytes())?;
         }
     }
-    let now: BTreeMap<PathBuf, String> = wanted.into_iter().map(|(place, text)| (place, digest(text))).collect();
-    if now == earlier {
+    let new_record: BTreeMap<PathBuf, String> = wanted.into_iter().map(|(place, text)| (place, digest(text))).collect();
+    if new_record == old_record {
         return Ok(());
     }
-    let record = serde_json::to_string(&now).map_err(|error| BuildError::invalid(project, error))?;
+    let record = serde_json::to_string(&new_record).map_err(|error| BuildError::invalid(project, error))?;
     Generated::of(project)?.write(RECORD, &record)
 }
 

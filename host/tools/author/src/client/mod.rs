@@ -43,18 +43,18 @@ pub enum Language {
 ///
 /// # Errors
 ///
-/// Fails if the descriptors are invalid or have no service, if the language's generator is missing or fails, or if a file
-/// cannot be written.
+/// Fails if the descriptors are invalid or have no service, if the language's generator is missing or fails, or if a
+/// file cannot be written.
 pub fn generate(
     descriptors: &[u8],
     language: Language,
     project: &Path,
     out: &Path,
 ) -> Result<Vec<PathBuf>, BuildError> {
-    let stays =
+    let keeps_existing =
         |(name, text): &(String, String)| fs::read_to_string(out.join(name)).is_ok_and(|old| loses_service(&old, text));
     let save = |(name, text): (String, String)| write(&out.join(&name), text.as_bytes()).map(|()| out.join(name));
-    stubs(descriptors, language, project)?.into_iter().filter(|file| !stays(file)).map(save).collect()
+    stubs(descriptors, language, project)?.into_iter().filter(|file| !keeps_existing(file)).map(save).collect()
 }
 
 /// The paths and texts of the files that [`generate`] writes.
@@ -82,6 +82,7 @@ pub fn library(project: &Path) -> impl Iterator<Item = (&'static str, String)> {
     files.map(|file| (file.place, String::from_utf8_lossy(file.bytes).into_owned()))
 }
 
+/// Refuses a file whose path could leave the output folder, or that has a name which is not an identifier of protobuf.
 fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
     let is_plain = |part: &str| {
         let allowed = |letter: char| letter.is_ascii_alphanumeric() || "_-.".contains(letter);
@@ -90,7 +91,7 @@ fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
     if !file.name().split('/').all(is_plain) {
         return Err(unusable(format!("{:?} is not a plain relative path", file.name())));
     }
-    let mut names: Vec<&str> = file.package().split('.').filter(|_| !file.package().is_empty()).collect();
+    let mut names: Vec<&str> = if file.package().is_empty() { Vec::new() } else { file.package().split('.').collect() };
     for service in &file.service {
         names.push(service.name());
         names.extend(service.method.iter().map(|method| method.name()));
@@ -106,6 +107,7 @@ fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
     }
 }
 
+/// Appends the names of these messages, enums and fields to `names`, with all names that are nested in them.
 fn add_names<'a>(
     messages: &'a [DescriptorProto],
     enums: &'a [EnumDescriptorProto],

@@ -27,6 +27,7 @@ fn stem(file: &FileDescriptorProto) -> String {
     file.name().trim_end_matches(".proto").replace('-', "_").replace('.', "/")
 }
 
+/// Runs protoc, and returns the `_pb2.py` and `_pb2.pyi` files that it generates.
 fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, BuildError> {
     let has_protoc = tool::says_yes(Command::new(interpreter()).args(["-c", "import grpc_tools"]));
     if !has_protoc.unwrap_or(false) {
@@ -52,6 +53,8 @@ fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, 
     own(files).flat_map(|file| ["py", "pyi"].map(|ending| format!("{}_pb2.{ending}", stem(file)))).map(read).collect()
 }
 
+/// The Python source for the services of `file`: a client class for each, and a class for its live reads if it has
+/// reads.
 fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result<String, BuildError> {
     let mut imports = BTreeMap::new();
     let mut class_of = |name: &str| {

@@ -46,13 +46,14 @@ pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto], projec
     let program = installed(project, &format!(".bin/{PLUGIN}")).unwrap_or_else(|| PLUGIN.into());
     let ran =
         Command::new(program).stdin(input).output().map_err(|error| BuildError::not_run(PLUGIN, error, GET_PLUGIN))?;
-    let failed = |output| BuildError::ToolFailed { tool: PLUGIN.to_owned(), status: ran.status.to_string(), output };
+    let tool_failed =
+        |output| BuildError::ToolFailed { tool: PLUGIN.to_owned(), status: ran.status.to_string(), output };
     if !ran.status.success() {
-        return Err(failed(String::from_utf8_lossy(&ran.stderr).into_owned()));
+        return Err(tool_failed(String::from_utf8_lossy(&ran.stderr).into_owned()));
     }
     let response = CodeGeneratorResponse::decode(ran.stdout.as_slice()).map_err(unusable)?;
     if let Some(error) = response.error {
-        return Err(failed(error));
+        return Err(tool_failed(error));
     }
     Ok(response.file.iter().map(|file| (file.name().to_owned(), file.content().to_owned())).collect())
 }

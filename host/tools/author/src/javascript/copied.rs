@@ -1,5 +1,5 @@
-//! Warns of wrong SQL in a project whose copied library has no checker, with that of this program's library. It runs in its own
-//! process, while the copy builds the component, and writes only into `.telegraft`.
+//! Warns of wrong SQL in a project whose copied library has no checker, with that of this program's library. It runs in
+//! its own process, while the copy builds the component, and writes only into `.telegraft`.
 
 use std::{path::Path, process::Command, thread};
 
@@ -12,7 +12,8 @@ use crate::{
 /// Maximum time of a check. A migration may never end on an empty machine.
 const CHECK_MS_MAX: u32 = 30_000;
 
-/// Checks during the `build`, and returns the warnings if that succeeds. A checker that fails is only one more of them.
+/// Runs the SQL checker concurrently with `build`, and returns its warnings if the build succeeds. A failure of the
+/// checker is only a warning. `kept` holds the checker's process between builds.
 pub(super) fn check_during(
     project: &Path,
     main: &Path,
@@ -26,7 +27,8 @@ pub(super) fn check_during(
         Running::ask(kept, command, project, installation, &arguments, &mut |line| lines.push(line.to_owned())).ok()?;
         Some(lines)
     };
-    // Its stack would look like a failure of the build.
+    // The checker's own output is not shown after a failure, because its stack trace would look like a failure of the
+    // build.
     let unchecked = "warning: the SQL is not checked: the checker has failed, or has taken too long. It may need `telegraft module update`";
     thread::scope(|scope| {
         let checked = scope.spawn(check);

@@ -1,5 +1,5 @@
-//! Finds the methods that a module can call in other machines, and that its own descriptors leave out: those of the files that its
-//! `.proto` imports.
+//! Finds the methods that a module can call in other machines, and that its own descriptors leave out: those of the
+//! files that its `.proto` imports.
 
 use std::path::Path;
 
@@ -8,8 +8,8 @@ use prost_types::{FileDescriptorSet, MethodDescriptorProto, method_options::Idem
 
 use crate::{BuildError, Manifest, service::with_callees};
 
-/// The path of each write of an imported service, with the full names of its request and its reply. `service` has the module's own
-/// descriptors.
+/// The path of each write of an imported service, with the full names of its request and its reply. `service` has the
+/// module's own descriptors.
 pub(super) fn writes(project: &Path, manifest: &Manifest, service: &[u8]) -> Result<Vec<[String; 3]>, BuildError> {
     let file = project.join(&manifest.proto);
     let all = with_callees(project, manifest)?;

@@ -1,5 +1,5 @@
-//! The file `.telegraft/inputs`: a component's digest, and a hash of all that it was built from. No two builds of an engine have the
-//! same bytes, so only that hash tells a deployment that a module is unchanged.
+//! The file `.telegraft/inputs`: a component's digest, and a hash of all that it was built from. No two builds of an
+//! engine have the same bytes, so only that hash tells a deployment that a module is unchanged.
 
 use std::{fs, path::Path, process::Command};
 
@@ -29,9 +29,10 @@ pub(super) fn noting(project: &Path, build: &str) -> Result<Command, BuildError>
     Ok(command)
 }
 
-/// Runs `build`, which makes the component `out` from `sources`. Writes the file unless one is unreadable, or has changed meanwhile.
+/// Runs `build`, which makes the component `out` from `sources`. Writes the file unless one is unreadable, or has
+/// changed meanwhile.
 pub(super) fn note(
-    made: &Generated,
+    generated: &Generated,
     sources: &[&Path],
     out: &Path,
     build: impl FnOnce() -> Result<(), BuildError>,
@@ -42,7 +43,7 @@ pub(super) fn note(
     build()?;
     match (digest(out), digests()) {
         (Some(built), Some(after)) if before.as_ref() == Some(&after) => {
-            made.write(FILE, &format!("{built} {}", Digest::of(after.as_bytes())))
+            generated.write(FILE, &format!("{built} {}", Digest::of(after.as_bytes())))
         }
         _ => Ok(()),
     }

@@ -1,5 +1,6 @@
-//! Builds modules written in TypeScript or JavaScript: npm or pnpm installs the packages, and Node.js runs the library's own build.
-//! That checks the types, bundles the sources, and puts them into a component with the engine `QuickJS`.
+//! Builds modules written in TypeScript or JavaScript: npm or pnpm installs the packages, and Node.js runs the
+//! library's own build. That checks the types, bundles the sources, and puts them into a component with the engine
+//! `QuickJS`.
 //!
 //! It reads `.telegraft/description.js`, which is written here from the manifest and the `.proto`.
 
@@ -38,9 +39,10 @@ pub(crate) fn build(
     checker: &mut Option<Running>,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    // Another build must not bundle the files of a draft. For a component, the caller holds the folder.
-    let _held = out.is_none().then(|| files::hold(project));
-    let made = Generated::of(project)?;
+    // Lock the project while deriving the service, so that a concurrent build does not bundle half-finished generated
+    // files. When a component is built, the caller holds that lock already.
+    let _lock = out.is_none().then(|| files::hold(project));
+    let generated = Generated::of(project)?;
     let main = main_of(project, manifest)?;
     let has_copy = has_copied_library(project);
     if has_copy && (manifest.proto.as_os_str().is_empty() || manifest.sql == Sql::Checked) {
@@ -55,11 +57,12 @@ pub(crate) fn build(
     }
     if has_copy {
         // A copy lists no sources, so this would be the list of another commit.
-        let _ = std::fs::remove_file(made.path("read.json"));
+        let _ = std::fs::remove_file(generated.path("read.json"));
     }
-    let root = packages::root_of(project).filter(|_| !has_copy);
+    // A project with a copied library always has its own packages. Others may share those of a folder above.
+    let root = if has_copy { None } else { packages::root_of(project) };
     let installation = prepare(root.as_deref().unwrap_or(project), say)?;
-    made.write("description.js", &description(manifest, has_copy, &service, &imported))?;
+    generated.write("description.js", &description(manifest, has_copy, &service, &imported))?;
 
     let Some(out) = out else {
         let arguments = serde_json::json!([manifest.language.as_str(), main.to_string_lossy(), ""]);
@@ -86,12 +89,12 @@ fn component(
     installation: &str,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let made = Generated::of(project)?;
+    let generated = Generated::of(project)?;
     let main = main_of(project, manifest)?;
     let has_copy = has_copied_library(project);
     if has_copy && ![BUILD, SERVE].iter().any(|file| project.join(file).is_file()) {
         let main = project.join(main).canonicalize().map_err(BuildError::at(project))?;
-        return older::build(&project.canonicalize().map_err(BuildError::at(project))?, &made, &main, out, say);
+        return older::build(&project.canonicalize().map_err(BuildError::at(project))?, &generated, &main, out, say);
     }
     say("Building a component from the engine and the module");
     if !has_copy || project.join(SERVE).is_file() {

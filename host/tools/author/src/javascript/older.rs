@@ -1,5 +1,5 @@
-//! Builds a project whose library has no build of its own, as those of release 021b4586 and before: esbuild bundles the sources,
-//! and componentize-js puts the bundle into a component with its engine, with all system interfaces disabled.
+//! Builds a project whose library has no build of its own, as those of release 021b4586 and before: esbuild bundles the
+//! sources, and componentize-js puts the bundle into a component with its engine, with all system interfaces disabled.
 
 use std::{
     path::Path,
@@ -20,7 +20,7 @@ const IS_REVERSIBLE: &str = "process.exit((await import(process.argv[1])).defaul
 /// Builds the component of the source file `main` into the file `out`. All paths are absolute.
 pub(super) fn build(
     project: &Path,
-    made: &Generated,
+    generated: &Generated,
     main: &Path,
     out: &Path,
     say: &mut dyn FnMut(&str),
@@ -36,17 +36,18 @@ pub(super) fn build(
         command
     };
     say("Bundling the sources");
-    let bundle = made.path("bundle.js");
-    let alone = made.path("main.mjs");
+    let bundle = generated.path("bundle.js");
+    let main_bundle = generated.path("main.mjs");
     let entry = project.join("telegraft").join("component.js");
     tool::run(esbuild(&entry, &bundle).arg("--log-level=warning"), "esbuild", AGAIN, say)?;
-    tool::run(esbuild(main, &alone).arg("--log-level=error"), "esbuild", AGAIN, say)?;
+    tool::run(esbuild(main, &main_bundle).arg("--log-level=error"), "esbuild", AGAIN, say)?;
 
-    // Only a clear no drops the export. If the sources are wrong, componentize-js reports it.
-    let mut question = Command::new("node");
-    question.args(["--input-type=module", "--eval", IS_REVERSIBLE]).arg(&alone);
-    let answer = question.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    let world = component::world(answer.map_err(BuildError::at("node"))?.code() != Some(NOT_REVERSIBLE));
+    // Only the status `NOT_REVERSIBLE` drops the export of the downgrade. If the script fails because the sources are
+    // wrong, componentize-js reports that below.
+    let mut reversibility_check = Command::new("node");
+    reversibility_check.args(["--input-type=module", "--eval", IS_REVERSIBLE]).arg(&main_bundle);
+    let status = reversibility_check.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let world = component::world(status.map_err(BuildError::at("node"))?.code() != Some(NOT_REVERSIBLE));
 
     say("Building a component from the engine and the module");
     let mut command = Command::new(tools.join("componentize-js"));
@@ -55,5 +56,7 @@ pub(super) fn build(
     command.args(["--disable", "stdio", "random", "clocks", "http", "fetch-event", "--out"]).arg(out);
     let wit = wit_folder(project).join("machine.wit");
     let lock = project.join("package-lock.json");
-    inputs::note(made, &[&bundle, &alone, &wit, &lock], out, || tool::run(&mut command, "componentize-js", AGAIN, say))
+    inputs::note(generated, &[&bundle, &main_bundle, &wit, &lock], out, || {
+        tool::run(&mut command, "componentize-js", AGAIN, say)
+    })
 }

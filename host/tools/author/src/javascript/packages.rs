@@ -36,7 +36,8 @@ const LIBRARY: &str = "@telegraft/module";
 /// The tools that copied libraries had in a project's `package.json`, and that authors have no other use for.
 const DROPPED: [&str; 3] = ["@bytecodealliance/componentize-js", "@bytecodealliance/jco", "componentize-qjs"];
 
-/// Another library needs an installation, because it may have other dependencies, and because pnpm copies it.
+/// The digests of the embedded library's files. A change of the library requires a new installation, because its
+/// dependencies may differ, and because pnpm installs a copy of it.
 static LIBRARY_DIGESTS: LazyLock<String> =
     LazyLock::new(|| NODE_LIBRARY.iter().chain(EACH_LIBRARY).map(|file| Digest::of(file.bytes).to_string()).collect());
 
@@ -60,7 +61,8 @@ pub(super) fn library_of(project: &Path) -> Result<PathBuf, BuildError> {
 }
 
 fn has_library(folder: &Path) -> bool {
-    // The file is not parsed, so that a mistake in it is npm's to report, and gives no module packages of its own.
+    // The file is searched and not parsed. Otherwise a syntax error in it would make the modules below it get packages
+    // of their own, instead of being reported by npm.
     text(&folder.join("package.json")).contains("\"@telegraft/module\":")
 }
 
@@ -69,15 +71,16 @@ pub(crate) fn root_of(module: &Path) -> Option<PathBuf> {
     upward(module).into_iter().find(|above| above.join("package.json").exists()).filter(|root| has_library(root))
 }
 
-/// Whether pnpm has installed a folder's packages, or will do so because the folder is in its workspace and has no lock file of npm.
+/// Whether pnpm has installed a folder's packages, or will do so because the folder is in its workspace and has no lock
+/// file of npm.
 pub(crate) fn uses_pnpm(folder: &Path) -> bool {
     let folders = upward(folder);
-    let has_other = folder.join("package-lock.json").exists();
+    let has_npm_lock = folder.join("package-lock.json").exists();
     folders.iter().any(|above| {
         let member = folders[0].strip_prefix(above).unwrap_or(folder).display().to_string();
         let importer = format!("\n  {}:", if member.is_empty() { "." } else { member.as_str() });
         let lock = fs::read_to_string(above.join("pnpm-lock.yaml")).unwrap_or_default();
-        lock.contains(&importer) || !has_other && above.join("pnpm-workspace.yaml").exists()
+        lock.contains(&importer) || !has_npm_lock && above.join("pnpm-workspace.yaml").exists()
     })
 }
 
@@ -97,13 +100,14 @@ fn locks_in(folder: &Path) -> String {
         .concat()
 }
 
-/// Supplies the library in `root`, and in the other projects of its workspace: npm links all of them to the library of one, and
-/// pnpm installs nothing while one is missing.
+/// Supplies the library in `root`, and in the other projects of its workspace: npm links all of them to the library of
+/// one, and pnpm installs nothing while one is missing.
 pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
     let folders = upward(root);
     let mut projects: BTreeSet<PathBuf> = folders.first().into_iter().cloned().collect();
     for above in &folders {
         let locks = locks_in(above);
+        // A lock file names each member that uses the library, as `MEMBER/.telegraft/library`.
         let members = locks.match_indices(FOLDER).filter_map(|(at, _)| locks[..at].rsplit(['"', ':', '\n']).next());
         let is_inside = |member: &&Path| member.components().all(|part| matches!(part, Component::Normal(_)));
         projects.extend(members.map(Path::new).filter(is_inside).map(|member| above.join(member)));
@@ -117,12 +121,12 @@ pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
 ///
 /// Fails if Node.js is missing, or if npm or pnpm fails.
 pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
-    let made = Generated::of(root)?;
+    let generated = Generated::of(root)?;
     let file = root.join("package.json");
     let package = fs::read_to_string(&file).map_err(BuildError::at(&file))?;
     let parsed: Value = serde_json::from_str(&package).unwrap_or_default();
     let digests = if has_library(root) { LIBRARY_DIGESTS.as_str() } else { "" };
-    let state = || {
+    let fingerprint = || {
         let locks: String = upward(root).iter().map(|above| locks_in(above)).collect();
         // `npm ci --omit=dev` removes packages, and changes none of these files.
         let tools = parsed["devDependencies"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
@@ -130,10 +134,10 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
         Digest::of(format!("{package}{locks}{digests}{places:?}").as_bytes()).to_string()
     };
     // Two installations at once would damage a shared `node_modules`.
-    let _held = hold(&workspace_of(root).unwrap_or(file));
+    let _lock = hold(&workspace_of(root).unwrap_or(file));
     supply(root)?;
-    let before = state();
-    if made.is_made_from("node", &[&before]) {
+    let before = fingerprint();
+    if generated.is_made_from("node", &[&before]) {
         return Ok(before);
     }
     require_node()?;
@@ -145,8 +149,8 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
     install(root, false, say)?;
     // The lock file of a workspace may be new.
     supply(root)?;
-    let after = state();
-    made.made_from("node", &[&after]).map(|()| after)
+    let after = fingerprint();
+    generated.made_from("node", &[&after]).map(|()| after)
 }
 
 /// Installs what is missing, also with `NODE_ENV=production`, and adds to the lock file what that lacks.
@@ -154,7 +158,7 @@ fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<()
     if uses_pnpm(root) {
         let mut pnpm = Command::new("pnpm");
         pnpm.current_dir(root).args(["install", "--prod=false", "--no-frozen-lockfile"]);
-        // Nobody could answer the question.
+        // pnpm would ask before it replaces `node_modules`, but it has no terminal here.
         pnpm.arg("--config.confirmModulesPurge=false").args(only_lock.then_some("--lockfile-only"));
         return tool::run(&mut pnpm, "pnpm", "this module uses it: npm install --global pnpm", say);
     }
@@ -202,15 +206,16 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
     added
 }
 
-/// The arguments of `npm pkg set` and of `npm pkg delete`.
-fn changes(ours: &Value) -> (Vec<String>, Vec<String>) {
+/// The edits that make a `package.json` use the supplied library: the arguments of `npm pkg set`, and of
+/// `npm pkg delete`.
+fn changes(package: &Value) -> (Vec<String>, Vec<String>) {
     let mut set = vec![format!("dependencies[{LIBRARY}]=file:{FOLDER}")];
     let mut deleted = Vec::new();
     for section in ["devDependencies", "overrides"] {
-        let dropped = DROPPED.into_iter().filter(|name| ours[section].get(name).is_some());
+        let dropped = DROPPED.into_iter().filter(|name| package[section].get(name).is_some());
         deleted.extend(dropped.map(|name| format!("{section}[{name}]")));
     }
-    for (name, script) in ours["scripts"].as_object().into_iter().flatten() {
+    for (name, script) in package["scripts"].as_object().into_iter().flatten() {
         if let Some(script) = script.as_str().filter(|script| script.contains("node --test")) {
             let script = script.replace("node --test", &format!("node --import {LIBRARY}/loader --test"));
             set.push(format!("scripts[{name}]={script}"));

@@ -1,6 +1,7 @@
 //! The library's build as a process that stays for the next build, which then need not load its tools again.
 //!
-//! It gets a line of JSON for each build, and ends with its input. Its output for a build ends with [`SUCCEEDED`] or [`FAILED`].
+//! It gets a line of JSON for each build, and ends with its input. Its output for a build ends with [`SUCCEEDED`] or
+//! [`FAILED`].
 
 use std::{
     io::{BufRead as _, BufReader, PipeReader, Write as _},
@@ -57,12 +58,13 @@ impl Running {
     ) -> Result<(), BuildError> {
         let library = (Sources::look(&project.join("telegraft"), None), installation.to_owned());
         let not_run = |error| BuildError::not_run(TOOL, error, GET_NODE);
+        // Discard the kept process if it has exited, or has loaded another library or other packages.
         kept.take_if(|running| running.library != library || !matches!(running.child.try_wait(), Ok(None)));
         let mut running = match kept.take() {
             Some(running) => running,
             None => Self::start(program(project)?, library).map_err(not_run)?,
         };
-        // If it has ended, its output says why.
+        // Writing fails if the process has exited. Its output, which is read below, then says why.
         let _ = running.child.stdin.as_ref().map(|mut input| writeln!(input, "{arguments}"));
         let mut lines = Vec::new();
         let mut line = Vec::new();
@@ -100,7 +102,7 @@ fn command(project: &Path) -> Result<Command, BuildError> {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It ends by itself without its input, which this closes first.
+        // `wait` first closes the process's input, upon which the process exits.
         let _ = self.child.wait();
     }
 }

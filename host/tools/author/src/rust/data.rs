@@ -1,5 +1,6 @@
-//! Completes texts in the data of a linked module, without moving anything: the lines that name handlers get their places, and
-//! the standard library's bare error for what the target lacks gets the message of `guest/rust/src/system.rs`.
+//! Completes texts in the data of a linked module, without moving anything: the lines that name handlers get their
+//! places, and the standard library's bare error for what the target lacks gets the message of
+//! `guest/rust/src/system.rs`.
 
 use addr2line::gimli;
 use telegraft_guest_build::HANDLER_LINE;
@@ -12,11 +13,14 @@ const BARE: &str = "operation not supported on this platform";
 /// The first and the last words of the library's message.
 const EXPLAINED: (&str, &str) = ("A module has no files, sockets or processes.", "call servers with cx.http");
 
-/// The module with these texts. One with an older library stays as it is.
+/// Returns a copy of the module in which the texts are completed. A module with an older library has no such texts, and
+/// is returned unchanged.
 pub(super) fn completed(module: &[u8], linked: &Linked<'_>) -> Result<Vec<u8>, gimli::Error> {
     let mut changed = module.to_vec();
     let places = places::of_methods(linked)?;
     let (start, blanks) = HANDLER_LINE;
+    // Each handler's line is `start`, a name such as `Polls::vote`, and blanks, which get " (src/lib.rs:33)". A
+    // location that is too long loses its beginning.
     for (at, _) in find(module, linked, start.as_bytes()) {
         let rest = &mut changed[at + start.len()..];
         let (name, rest) = rest.split_at_mut(rest.iter().position(|byte| *byte == b' ').unwrap_or(0));
@@ -28,6 +32,7 @@ pub(super) fn completed(module: &[u8], linked: &Linked<'_>) -> Result<Vec<u8>, g
             room[..text.len()].copy_from_slice(text.as_bytes());
         }
     }
+    // Redirect each `&str` that refers to the standard library's message to the library's longer message.
     if let Some(explained) = explained(module, linked) {
         for (_, address) in find(module, linked, BARE.as_bytes()) {
             for (at, _) in find(module, linked, &reference(address, BARE.len())) {
@@ -38,7 +43,7 @@ pub(super) fn completed(module: &[u8], linked: &Linked<'_>) -> Result<Vec<u8>, g
     Ok(changed)
 }
 
-/// The reference to the library's message.
+/// The bytes of a `&str` that refers to the library's message; `None` if the module does not have that message.
 fn explained(module: &[u8], linked: &Linked<'_>) -> Option<Vec<u8>> {
     let (at, address) = *find(module, linked, EXPLAINED.0.as_bytes()).first()?;
     let (last, _) = find(module, linked, EXPLAINED.1.as_bytes()).into_iter().find(|(last, _)| *last > at)?;

@@ -1,5 +1,6 @@
-//! Rewrites the linker's core module for hosts: calls the [stand-ins](super::stand_ins), removes the functions that nothing
-//! calls any more, replaces the DWARF with [line tables](super::places), and completes the [texts](super::data).
+//! Rewrites the linker's core module for hosts: calls the [stand-ins](super::stand_ins), removes the functions that
+//! nothing calls any more, replaces the DWARF with [line tables](super::places), and completes the
+//! [texts](super::data).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +23,8 @@ use super::{
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Number of instructions at the beginning of a loop among which its place is searched. The instruction `loop` itself, at which
-/// fuel ends, has no place of its own.
+/// Number of instructions at the beginning of a loop among which its place is searched. The instruction `loop` itself,
+/// at which fuel ends, has no place of its own.
 const LOOP_HEAD_MAX: usize = 64;
 
 /// The module that hosts get.
@@ -36,7 +37,8 @@ pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
     let places = Places::of(&linked)?;
     let stand_ins = stand_ins::find(&linked);
     let used = used(&linked, &stand_ins, &places)?;
-    // An import of JavaScript gets a body, and imports must have the first indexes.
+    // An import of JavaScript becomes a defined function. The remaining imports must have the lowest indexes, so all
+    // functions are numbered again.
     let stays_import = |index: &u32| {
         let code = linked.function(*index).map(|function| &function.code);
         matches!(code, Some(Code::Import { module, name }) if javascript_name(module, name).is_none())
@@ -62,36 +64,37 @@ pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
     Ok(module.finish())
 }
 
-/// Whether a host or `wit-component` may call an export. The linker also exports the stand-ins, and thousands of functions for the
-/// tool of `wasm-bindgen`.
+/// Whether a host or `wit-component` may call an export. The linker also exports the stand-ins, and thousands of
+/// functions for the tool of `wasm-bindgen`.
 fn is_needed(export: &Export<'_>) -> bool {
     export.kind != ExternalKind::Func || !export.name.starts_with("__")
 }
 
-/// The functions that can be called.
+/// The indexes of the functions that are reachable from the exports and the tables, with stand-ins in place of the
+/// functions that they replace. Fails if one is an import that hosts do not provide.
 fn used(linked: &Linked<'_>, stand_ins: &BTreeMap<u32, u32>, places: &Places<'_>) -> Result<BTreeSet<u32>, Failure> {
     let exported = linked.exports.iter().filter(|it| it.kind == ExternalKind::Func && is_needed(it)).map(|it| it.index);
-    let mut open: Vec<_> = exported.chain(linked.called_indirectly.iter().copied()).map(|it| (it, None)).collect();
-    let mut used = BTreeSet::new();
-    while let Some((index, call)) = open.pop() {
+    let mut pending: Vec<_> = exported.chain(linked.called_indirectly.iter().copied()).map(|it| (it, None)).collect();
+    let mut reachable = BTreeSet::new();
+    while let Some((index, call_offset)) = pending.pop() {
         let index = stand_ins.get(&index).copied().unwrap_or(index);
-        if !used.insert(index) {
+        if !reachable.insert(index) {
             continue;
         }
         match &linked.function(index).ok_or("it calls a function that it does not have")?.code {
-            Code::Body(body) => open.extend(callees(body)?.into_iter().map(|(callee, at)| (callee, Some(at)))),
+            Code::Body(body) => pending.extend(callees(body)?.into_iter().map(|(callee, at)| (callee, Some(at)))),
             Code::Import { module, name } if javascript_name(module, name).is_some() => {
-                open.extend(linked.exported(NO_JAVASCRIPT).map(|index| (index, None)));
+                pending.extend(linked.exported(NO_JAVASCRIPT).map(|index| (index, None)));
             }
             // An interface of a component, which is checked later.
             Code::Import { module, .. } if module.contains(':') => (),
             Code::Import { module, name } => {
-                let caller = call.map(|at| places.owner(at)).transpose()?;
+                let caller = call_offset.map(|at| places.owner(at)).transpose()?;
                 return Err(not_provided(&caller.unwrap_or_else(|| "a dependency".to_owned()), module, name).into());
             }
         }
     }
-    Ok(used)
+    Ok(reachable)
 }
 
 fn not_provided(caller: &str, module: &str, name: &str) -> String {
@@ -141,7 +144,8 @@ impl Writer<'_> {
     fn copy(&mut self, body: &FunctionBody<'_>, places: &Places<'_>) -> Result<(Function, String), Failure> {
         let mut function = self.new_function_with_parsed_locals(body)?;
         let mut table = places.table(body.range().start)?;
-        // The loops that have no place yet, and the number of instructions since the newest.
+        // A loop gets the source location of the first instruction in it that has one. `loops` has the offsets of the
+        // loops that still wait for theirs, and `head` counts the instructions since the newest of them.
         let mut loops = Vec::new();
         let mut head = 0;
         for operator in body.get_operators_reader()?.into_iter_with_offsets() {

@@ -1,5 +1,6 @@
-//! Builds modules written in Rust: cargo builds a small core module without paths of the build computer, `finish` prepares it
-//! for hosts, and `wit-component` makes it a component. Only the toolchain's Wasm target needs to be installed.
+//! Builds modules written in Rust: cargo builds a small core module without paths of the build computer, `finish`
+//! prepares it for hosts, and `wit-component` makes it a component. Only the toolchain's Wasm target needs to be
+//! installed.
 
 mod data;
 mod finish;
@@ -33,8 +34,8 @@ const GET_RUST: &str = "install Rust with rustup, https://rustup.rs";
 /// overflow traps and never corrupts the heap.
 const STACK_BYTES: u32 = 16 * 1024;
 
-/// Size of the shadow stack of a module that uses other crates, in bytes. Parsers and generators of random numbers need more than
-/// [`STACK_BYTES`].
+/// Size of the shadow stack of a module that uses other crates, in bytes. Parsers and generators of random numbers need
+/// more than [`STACK_BYTES`].
 const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
 
 /// Builds the project's component into the file `out`. Passes cargo's output to `say`, line by line.
@@ -61,8 +62,10 @@ fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildEr
     let crates = if is_plain { BTreeSet::new() } else { outside::crates(cargo(project), project, TARGET) };
     let mut all_flags = Vec::new();
     if !crates.is_empty() {
-        let own = ["RUSTC_WRAPPER", "CARGO_BUILD_RUSTC_WRAPPER"].into_iter().find_map(env::var_os).unwrap_or_default();
-        outside::wrap_compiler(&mut command, &target_folder, own.as_ref()).map_err(BuildError::at(&target_folder))?;
+        let user_wrapper =
+            ["RUSTC_WRAPPER", "CARGO_BUILD_RUSTC_WRAPPER"].into_iter().find_map(env::var_os).unwrap_or_default();
+        outside::wrap_compiler(&mut command, &target_folder, user_wrapper.as_ref())
+            .map_err(BuildError::at(&target_folder))?;
         all_flags.push(remap(&workspace, "/workspace"));
         all_flags.extend(crates.iter().map(|(folder, name)| remap(folder, &format!("/crates/{name}"))));
     }
@@ -182,7 +185,8 @@ struct Library {
     name: String,
     /// Whether it depends on more than Telegraft's library.
     has_crates: bool,
-    /// Whether it and its build script use only that library, from the project's folder.
+    /// Whether it and its build script depend only on Telegraft's library, from the project's folder. Then it has no
+    /// local crates outside of the project.
     is_plain: bool,
     /// The folder of its workspace.
     workspace: PathBuf,
@@ -190,17 +194,17 @@ struct Library {
 
 fn library_of(project: &Path) -> Result<Library, BuildError> {
     let file = project.join("Cargo.toml");
-    let wrong = |why: String| BuildError::invalid(&file, why);
+    let invalid = |why: String| BuildError::invalid(&file, why);
     let mut command = cargo(project);
     command.args(["metadata", "--no-deps", "--format-version", "1"]).stdin(Stdio::null());
     let printed = command.output().map_err(|error| BuildError::not_run("cargo", error, GET_RUST))?;
     if !printed.status.success() {
-        return Err(wrong(String::from_utf8_lossy(&printed.stderr).trim().to_owned()));
+        return Err(invalid(String::from_utf8_lossy(&printed.stderr).trim().to_owned()));
     }
     let metadata: Metadata =
         serde_json::from_slice(&printed.stdout).map_err(|error| BuildError::invalid(&file, UnknownMetadata(error)))?;
     let package = metadata.packages.into_iter().find(|package| package.manifest_path == file);
-    let Package { targets, dependencies, .. } = package.ok_or_else(|| wrong("it defines no package".to_owned()))?;
+    let Package { targets, dependencies, .. } = package.ok_or_else(|| invalid("it defines no package".to_owned()))?;
     let has_crates = dependencies.iter().any(|it| it.kind.is_none() && it.name != "telegraft-guest");
     let library = targets.into_iter().find(|target| target.crate_types.iter().any(|kind| kind == "cdylib"));
     let is_ours = |path: &PathBuf| [COPY, FOLDER].iter().any(|folder| path.starts_with(project.join(folder)));
@@ -212,7 +216,7 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     let is_plain = !may_patch
         && dependencies.iter().all(|it| it.kind.as_deref() == Some("dev") || it.path.as_ref().is_some_and(is_ours));
     library.map(|library| Library { name: library.name.replace('-', "_"), has_crates, is_plain, workspace }).ok_or_else(|| {
-        wrong(
+        invalid(
             "its library is not a cdylib, so no module can be built; add\n  [lib]\n  crate-type = [\"cdylib\", \"rlib\"]"
                 .to_owned(),
         )
@@ -228,7 +232,8 @@ fn remap(from: &Path, to: &str) -> String {
 fn flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
     let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
     let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
-    // These override the profile. The line tables are made from the debug information, which does not stay in the module.
+    // These override the profile. The line tables are made from the debug information, which does not stay in the
+    // module.
     flags.extend(["-Cdebuginfo=1", "-Cstrip=none", "-Clink-arg=--no-demangle"].map(str::to_owned));
     // For `guest/rust/src/system.rs`.
     flags.extend(["--cfg=telegraft_build", "--cfg=getrandom_backend=\"custom\""].map(str::to_owned));

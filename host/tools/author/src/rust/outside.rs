@@ -1,7 +1,7 @@
 //! Makes a build reproducible that has crates outside the module's folder, so that a fresh clone gives the same digest.
 //!
-//! Their paths are in panic messages. Cargo also hashes them into `-C metadata`, which decides the names of symbols and the ids of
-//! types, and has no setting against that. So `rustc.sh` stands between cargo and the compiler.
+//! Their paths are in panic messages. Cargo also hashes them into `-C metadata`, which decides the names of symbols and
+//! the ids of types, and has no setting against that. So `rustc.sh` stands between cargo and the compiler.
 
 use std::{
     collections::BTreeSet,
@@ -14,8 +14,8 @@ use std::{
 
 const WRAPPER: &str = include_str!("rustc.sh");
 
-/// The folders of the local crates outside `project`, with their packages' names. A folder comes before those in it. Empty if cargo
-/// fails, which the build then explains.
+/// The folders of the local crates outside `project`, with their packages' names. A folder comes before those in it.
+/// Empty if cargo fails, which the build then explains.
 pub(super) fn crates(mut cargo: Command, project: &Path, target: &str) -> BTreeSet<(PathBuf, String)> {
     // Unlike `cargo metadata`, this downloads nothing that only tests need.
     cargo.args(["tree", "--edges=normal,build", "--prefix=none", "--color=never", "--target", target]);
@@ -28,7 +28,8 @@ pub(super) fn crates(mut cargo: Command, project: &Path, target: &str) -> BTreeS
     printed.lines().filter_map(local).filter(|(folder, _)| !folder.starts_with(project)).collect()
 }
 
-/// Lets `cargo` run the compiler through the script, which is kept in `folder`. That runs the user's `own` wrapper, if any.
+/// Lets `cargo` run the compiler through the script, which is kept in `folder`. That runs the user's `own` wrapper, if
+/// any.
 pub(super) fn wrap_compiler(cargo: &mut Command, folder: &Path, own: &Path) -> io::Result<()> {
     let file = folder.join("rustc.sh");
     // Another build may be running it.
@@ -37,9 +38,13 @@ pub(super) fn wrap_compiler(cargo: &mut Command, folder: &Path, own: &Path) -> i
         fs::write(&file, WRAPPER)?;
     }
     fs::set_permissions(&file, Permissions::from_mode(0o755))?;
-    // A path is relative to cargo's folder, but the compiler runs in others too. A bare name is a command.
-    let base = cargo.get_current_dir().filter(|_| own.components().count() > 1);
-    let own = base.map_or_else(|| own.to_owned(), |base| base.join(own));
+    // A relative path is relative to cargo's folder, but the compiler runs in other folders too. A bare name is a
+    // command, and stays as it is.
+    let is_path = own.components().count() > 1;
+    let own = match cargo.get_current_dir() {
+        Some(base) if is_path => base.join(own),
+        _ => own.to_owned(),
+    };
     cargo.env("OUTER_RUSTC_WRAPPER", own).env("RUSTC_WRAPPER", file);
     Ok(())
 }

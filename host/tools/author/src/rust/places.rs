@@ -1,7 +1,8 @@
 //! Finds the place of an instruction in the sources, by the module's DWARF, and writes the line tables that hosts read.
 //! `host/wasm/src/stack.rs` describes their format.
 //!
-//! A table has only the author's own frames, and only the instructions at which a call can end. That is a small part of the DWARF.
+//! A table has only the author's own frames, and only the instructions at which a call can end. That is a small part of
+//! the DWARF.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -64,8 +65,8 @@ struct Frame {
 }
 
 impl Frame {
-    /// The frame as a stack shows it; `None` if it is not the author's. The expansion of `module!` has a line of the author, but
-    /// only passes calls on.
+    /// The frame as a stack shows it; `None` if it is not the author's. The expansion of `module!` has a line of the
+    /// author, but only passes calls on.
     fn shown(&self) -> Option<String> {
         let Owner::Author(file) = &self.owner else { return None };
         if self.function.contains("::_::") || self.function.starts_with("telegraft:") {
@@ -95,20 +96,25 @@ pub(super) fn of_methods(linked: &Linked<'_>) -> Result<HashMap<String, BTreeSet
     while let Some(header) = headers.next()? {
         let unit = dwarf.unit(header)?;
         let folder = unit.comp_dir.map(|folder| folder.to_string_lossy()).unwrap_or_default();
-        let Some(program) = unit.line_program.as_ref().filter(|_| folder == "/module") else { continue };
+        // Only the author's own crate is compiled in the folder that the flags remap to `/module`.
+        if folder != "/module" {
+            continue;
+        }
+        let Some(program) = unit.line_program.as_ref() else { continue };
         let text = |value| Some(dwarf.attr_string(&unit, value).ok()?.to_string_lossy());
         let mut entries = unit.entries();
         while let Some(entry) = entries.next_dfs()? {
-            let found = || {
+            let method_and_place = || {
                 let method = trait_method(&text(entry.attr_value(gimli::DW_AT_linkage_name)?)?)?;
                 let AttributeValue::FileIndex(index) = entry.attr_value(gimli::DW_AT_decl_file)? else { return None };
                 let file = program.header().file(index)?;
                 let parts = [folder.clone(), text(file.directory(program.header())?)?, text(file.path_name())?];
-                let own = parts.iter().rposition(|part| part.starts_with('/')).unwrap_or(0);
-                let Owner::Author(path) = Owner::of(&parts[own..].join("/")) else { return None };
+                // The last absolute part makes those before it irrelevant.
+                let first_part = parts.iter().rposition(|part| part.starts_with('/')).unwrap_or(0);
+                let Owner::Author(path) = Owner::of(&parts[first_part..].join("/")) else { return None };
                 Some((method, format!("{path}:{}", entry.attr_value(gimli::DW_AT_decl_line)?.udata_value()?)))
             };
-            if let Some((method, place)) = found() {
+            if let Some((method, place)) = method_and_place() {
                 places.entry(method).or_default().insert(place);
             }
         }
@@ -181,10 +187,12 @@ impl<'a> Places<'a> {
 pub(super) struct Table {
     name: String,
     is_authors: bool,
+    /// `OFFSET:NUMBER` for each instruction, with the number of its innermost frame's line.
     entries: Vec<String>,
     /// The lines with the frames, each after a line feed.
     lines: String,
-    /// The number of each of these lines, by its content.
+    /// The number of each of these lines, by the number of its caller's line (0 for none) and its frame. Numbers begin
+    /// at 2, because the function's name and the entries come first.
     numbers: HashMap<(usize, String), usize>,
 }
 

@@ -15,8 +15,8 @@ const OF_STD: [(&str, &str); 4] = [
     ("std::io::stdio::_eprint", "__telegraft_eprint"),
 ];
 
-/// Imports of JavaScript, as [`javascript_name`] gives them, and their stand-ins: `new Date()`, its `getTime()`, `Date.now()`,
-/// and what releases an object. No other import returns, so every object is such a date.
+/// Imports of JavaScript, as [`javascript_name`] gives them, and their stand-ins: `new Date()`, its `getTime()`,
+/// `Date.now()`, and what releases an object. No other import returns, so every object is such a date.
 const OF_JAVASCRIPT: [(&str, &str); 6] = [
     ("new_0", "__telegraft_any_handle"),
     ("new0", "__telegraft_any_handle"),
@@ -37,14 +37,14 @@ pub(super) fn javascript_name<'a>(module: &str, name: &'a str) -> Option<&'a str
 
 /// The index of each function that has a stand-in, and that of the stand-in.
 pub(super) fn find(linked: &Linked<'_>) -> BTreeMap<u32, u32> {
-    let among =
+    let look_up =
         |pairs: &[(&str, &'static str)], name: &str| pairs.iter().find(|pair| pair.0 == name).map(|pair| pair.1);
     let stand_in = |index: u32| {
         let name = match linked.function(index)?.code {
-            Code::Import { module, name } => among(&OF_JAVASCRIPT, javascript_name(module, name)?),
+            Code::Import { module, name } => look_up(&OF_JAVASCRIPT, javascript_name(module, name)?),
             Code::Body(_) => {
                 let name = format!("{:#}", rustc_demangle::demangle(linked.names.get(&index)?));
-                among(&OF_STD, &name.replace(['<', '>'], ""))
+                look_up(&OF_STD, &name.replace(['<', '>'], ""))
             }
         };
         linked.exported(name?).filter(|stand_in| linked.type_of(*stand_in) == linked.type_of(index))

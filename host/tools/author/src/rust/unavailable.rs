@@ -1,8 +1,8 @@
 //! Warns of the author's uses of files, sockets, processes, threads and other things that a module does not have.
 //!
-//! The target's standard library returns an error for them, which a module may ignore. The compiler inlines that error, and may
-//! leave nothing of the call in the module. So this reads the sources, and knows functions only by the last two parts of their
-//! paths.
+//! The target's standard library returns an error for them, which a module may ignore. The compiler inlines that error,
+//! and may leave nothing of the call in the module. So this reads the sources, and knows functions only by the last two
+//! parts of their paths.
 
 use std::{fs, path::Path};
 
@@ -36,7 +36,8 @@ pub(super) fn warn(project: &Path, dependencies: &Path, say: &mut dyn FnMut(&str
     }
 }
 
-/// The line, the function and the advice for each use in a file, except in items that are only for tests or for other targets.
+/// The line, the function and the advice for each use in a file, except in items that are only for tests or for other
+/// targets.
 fn uses(source: &str) -> Vec<(usize, String, &'static str)> {
     let (lines, tokens): (Vec<usize>, Vec<&str>) = tokens(source).into_iter().unzip();
     let mut found = Vec::new();
@@ -83,12 +84,14 @@ fn tokens(source: &str) -> Vec<(usize, &str)> {
         if skipped.is_none() && !first.is_whitespace() {
             tokens.push((line, token));
         }
-        (rest, line) = (after, line + token.matches('\n').count());
+        rest = after;
+        line += token.matches('\n').count();
     }
     tokens
 }
 
-/// The length of the comment or the literal with which a text begins, if it does. It begins with a word of `word` bytes.
+/// The length of the comment or the literal with which `text` begins; `None` if it begins with neither. `word` is the
+/// length of its leading word, which may be the prefix of a raw string.
 fn skipped(text: &str, word: usize) -> Option<usize> {
     let through = |from: usize, end: &str| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
     let (start, rest) = text.split_at(word);

@@ -1,4 +1,5 @@
-//! A module that makes mistakes and uses common crates, for `rust.rs`. A comment at the end of a line names it for the test.
+//! A module that makes mistakes and uses common crates, for `rust.rs`. A comment at the end of a line names it for the
+//! test.
 
 use std::{hint::black_box, time::SystemTime};
 
@@ -49,11 +50,11 @@ fn attempt(cx: &Command<'_>, what: &str) -> Result<String, Failure> {
         "reply" => "x".repeat(5 << 20),
         "ignored" => std::fs::File::open("prices.csv").is_ok().to_string(), // ignored
         "shown" => format!("{:?}", std::fs::read("prices.csv").map_err(|error| error.to_string())), // shown
-        "instant" => format!("{:?}", std::time::Instant::now()), // instant
-        "file" => std::fs::read_to_string("prices.csv").unwrap(), // file
+        "instant" => format!("{:?}", std::time::Instant::now()),            // instant
+        "file" => std::fs::read_to_string("prices.csv").unwrap(),           // file
         "socket" => format!("{:?}", std::net::TcpListener::bind("127.0.0.1:0").unwrap()), // socket
-        "thread" => std::thread::spawn(String::new).join().unwrap(), // thread
-        "zone" => chrono::Local::now().to_string(),              // zone
+        "thread" => std::thread::spawn(String::new).join().unwrap(),        // thread
+        "zone" => chrono::Local::now().to_string(),                         // zone
         "times" => times(),
         "random" => random(),
         "large frame" => large_frame().to_string(),
