@@ -1,5 +1,6 @@
-//! The scenarios of a cluster with much data: `snapshot` (what the copy of a large database costs the writes), `restart` (how
-//! soon a host with long logs serves again) and `catch-up` (how fast a host that was down gets the entries that it has missed).
+//! The scenarios of a cluster with much data: `snapshot` (what the copy of a large database costs the writes),
+//! `restart` (how soon a host with long logs serves again) and `catch-up` (how fast a host that was down gets the
+//! entries that it has missed).
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -41,27 +42,28 @@ const COPY_LIMIT: Duration = Duration::from_secs(1_800);
 /// Pause between two questions to a host that catches up.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Fills the machine `main` with `megabytes` of values. Then runs the load without snapshots and while the leader takes one after
-/// the other, `rounds` times in turns. Returns the results, and the runs.
+/// Fills the machine `main` with `megabytes` of values. Then, `rounds` times, runs the load once without snapshots, and
+/// once while the leader takes one snapshot after the other. Returns the results, and the runs.
 pub async fn snapshot(
     cluster: &mut Cluster,
     data: Data,
-    (megabytes, rounds): (u32, u32),
+    megabytes: u32,
+    rounds: u32,
     plan: Plan,
 ) -> Result<(Value, Vec<Run>), Failure> {
     fill(&cluster.addresses, megabytes, &|_| String::new()).await?;
     let workload = Workload::set_up(Api::Kv, data, &cluster.addresses).await?;
-    // After this no snapshot is due.
+    // Take a snapshot on each host now, so that none becomes due by itself during the runs without snapshots.
     for address in &cluster.addresses {
         take_snapshot(address).await?;
     }
     let mut runs = Vec::new();
     let mut taken = Vec::new();
     let mut p99_ms = [Vec::new(), Vec::new()];
-    for takes in (0..rounds).flat_map(|_| [false, true]) {
+    for with_snapshots in (0..rounds).flat_map(|_| [false, true]) {
         let leader = cluster.find(true).await?;
         let leader = cluster.addresses[leader].clone();
-        let is_over = AtomicBool::new(!takes);
+        let is_over = AtomicBool::new(!with_snapshots);
         let load = async {
             let run = measure::load(cluster, &workload, plan).await;
             is_over.store(true, Relaxed);
@@ -69,13 +71,16 @@ pub async fn snapshot(
         };
         let snapshots = async {
             while !is_over.load(Relaxed) {
-                taken.extend(Some(take_snapshot(&leader).await?).filter(|snapshot| !snapshot.existed));
+                let snapshot = take_snapshot(&leader).await?;
+                if !snapshot.existed {
+                    taken.push(snapshot);
+                }
             }
             Ok(())
         };
         let (run, ()) = tokio::try_join!(load, snapshots)?;
-        let run = run.named(if takes { "with snapshots" } else { "without snapshots" });
-        p99_ms[usize::from(takes)].extend(run.figure("p99_ms"));
+        let run = run.named(if with_snapshots { "with snapshots" } else { "without snapshots" });
+        p99_ms[usize::from(with_snapshots)].extend(run.figure("p99_ms"));
         runs.push(run);
     }
     let [without, with] = p99_ms.clone().map(median);
@@ -110,14 +115,19 @@ async fn take_snapshot(address: &str) -> Result<TakenSnapshot, Failure> {
     Ok(taken.map_err(|status| Failure::of_status("taking a snapshot", &status))?.into_inner())
 }
 
-/// Spreads the preloaded entries of `data` over so many machines, `main` among them. Then, `rounds` times, kills a host and
-/// measures the time from its start until it has answered a linearizable read of each machine.
-pub async fn restart(
-    cluster: &mut Cluster,
-    (api, data): (Api, Data),
-    (machines, rounds): (u32, u32),
-    timeout: Timeout,
-) -> Result<Value, Failure> {
+/// The settings of the scenario `restart`.
+pub struct RestartScenario {
+    pub api: Api,
+    pub data: Data,
+    /// Number of machines over which the preloaded entries are spread, including `main`.
+    pub machines: u32,
+    pub rounds: u32,
+}
+
+/// Spreads the preloaded entries over the machines. Then, in each round, kills a host and measures the time from its
+/// start until it has answered a linearizable read of each machine.
+pub async fn restart(cluster: &mut Cluster, scenario: RestartScenario, timeout: Timeout) -> Result<Value, Failure> {
+    let RestartScenario { api, data, machines, rounds } = scenario;
     many::create(&cluster.addresses, machines - 1, cluster.addresses.len() as u32, timeout).await?;
     let share = Data { preload: data.preload / machines as usize, ..data };
     let mut workloads = Vec::new();
@@ -127,11 +137,11 @@ pub async fn restart(
     let mut ready_ms = Vec::new();
     for host in (0..cluster.addresses.len()).cycle().take(rounds as usize) {
         cluster.end(host, Loss::Killed).await?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         cluster.start()?;
         let address = &cluster.addresses[host..=host];
         try_join_all(workloads.iter().map(|workload| workload.until_served(address, measure::PROBE_TIMEOUT))).await?;
-        ready_ms.push(milliseconds(begun.elapsed()));
+        ready_ms.push(milliseconds(started_at.elapsed()));
     }
     let entries = workloads.iter().map(|workload| workload.index).sum::<u64>();
     let ready = median(ready_ms.clone());
@@ -143,8 +153,8 @@ pub async fn restart(
     Ok(json!({ "ready_ms": ready, "ready_ms_each": ready_ms, "entries": entries, "machines": machines }))
 }
 
-/// Stops a follower, writes the preloaded entries of `data`, and starts it again. Measures the time from its start until it has
-/// them in its log, and until it has applied them.
+/// Stops a follower, writes the preloaded entries of `data`, and starts it again. Measures the time from its start
+/// until it has them in its log, and until it has applied them.
 pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Value, Failure> {
     let before = Workload::set_up(api, Data { preload: 0, ..data }, &cluster.addresses).await?.index;
     let follower = cluster.find(false).await?;
@@ -152,26 +162,26 @@ pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Val
     let mut others = cluster.addresses.clone();
     let address = others.remove(follower);
     let newest = Workload::set_up(api, data, &others).await?.index;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut connection = None;
-    let mut logged = None;
+    let mut logged_after = None;
     cluster.start()?;
     loop {
         let status = main_at(&address, &mut connection).await.unwrap_or_default();
-        logged = logged.or_else(|| (status.last_index >= newest).then(|| begun.elapsed()));
+        logged_after = logged_after.or_else(|| (status.last_index >= newest).then(|| started_at.elapsed()));
         if status.applied_index >= newest {
             break;
         }
         cluster.check()?;
-        if begun.elapsed() > COPY_LIMIT {
+        if started_at.elapsed() > COPY_LIMIT {
             return Err(Failure::refused(format!("a host has not caught up within {} s", COPY_LIMIT.as_secs())));
         }
         tokio::time::sleep(POLL).await;
     }
     let entries = newest - before;
-    let applied = begun.elapsed();
+    let applied = started_at.elapsed();
     let [logged_rate, applied_rate] =
-        [logged.unwrap_or(applied), applied].map(|time| (entries as f64 / time.as_secs_f64()).round() as u64);
+        [logged_after.unwrap_or(applied), applied].map(|time| (entries as f64 / time.as_secs_f64()).round() as u64);
     stderr_line(format_args!(
         "a host caught up with {} entries in {applied:.1?}: {} a second into its log, {} a second applied",
         grouped(entries),
@@ -184,7 +194,8 @@ pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Val
     }))
 }
 
-/// The status of the machine `main` on a host; `None` while it starts. Keeps a connection that works.
+/// The status of the machine `main` on a host; `None` while the host starts. `kept` caches the connection while it
+/// works.
 async fn main_at(address: &str, kept: &mut Option<Connection>) -> Option<MachineStatus> {
     let connection = match kept.take() {
         Some(connection) => connection,

@@ -237,40 +237,49 @@ impl BenchArgs {
 
     /// The data that all these runs need.
     pub(crate) fn data(&self, plans: &[Plan]) -> Data {
-        let preload =
-            self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
-                // Memory that a host has freed after preloading would hide that of subscribers.
-                None
-                | Some(
-                    Scenario::Subscribers | Scenario::Live | Scenario::Starved | Scenario::Snapshot | Scenario::Join,
-                ) => 0,
-                Some(Scenario::Calls | Scenario::Rollout | Scenario::Scale) => 0,
-                Some(Scenario::Restart) => 1_000_000,
-                Some(_) => 100_000,
-            });
+        // Without an explicit scenario, or on a given cluster, nothing is preloaded by default.
+        let scenario = if self.own_cluster { self.scenario } else { None };
+        let default_preload = match scenario {
+            None => 0,
+            // Memory that a host has freed after preloading would hide that of subscribers.
+            Some(Scenario::Subscribers | Scenario::Live) => 0,
+            Some(Scenario::Starved | Scenario::Snapshot | Scenario::Join) => 0,
+            Some(Scenario::Calls | Scenario::Rollout | Scenario::Scale) => 0,
+            Some(Scenario::Restart) => 1_000_000,
+            Some(_) => 100_000,
+        };
+        let preload = self.preload.unwrap_or(default_preload);
         let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
         let data = Data::new(clients, preload as usize, self.payload.into());
-        // These scenarios measure entries, and few of them are to be users.
-        let few = Data { preload: data.preload, ..Data::new(clients, 0, data.payload_bytes) };
-        let data = if matches!(self.scenario(), Scenario::Restart | Scenario::CatchUp) { few } else { data };
+        // The scenarios restart and catch-up measure the preloaded entries, so they create few users and chats besides.
+        let with_few_users = Data { preload: data.preload, ..Data::new(clients, 0, data.payload_bytes) };
+        let data = if matches!(self.scenario(), Scenario::Restart | Scenario::CatchUp) { with_few_users } else { data };
         Data { chats: self.chats.map_or(data.chats, |chats| data.users.min(chats as usize)), ..data }
     }
 
+    /// How the leader is lost during a run; `None` if it stays.
     fn loss(&self) -> Option<Loss> {
-        match (self.stop_leader, self.kill_leader || self.scenario() == Scenario::Failover) {
-            (true, _) => Some(Loss::Stopped),
-            (_, kills) => kills.then_some(Loss::Killed),
+        if self.stop_leader {
+            Some(Loss::Stopped)
+        } else if self.kill_leader || self.scenario() == Scenario::Failover {
+            Some(Loss::Killed)
+        } else {
+            None
         }
     }
 
-    /// The mistakes in the options for many hosts and slow networks, each with whether it is made.
+    /// The rules for the options for many hosts and slow networks: whether each rule is violated, and its message.
     fn mistakes_of_size(&self) -> [(bool, &'static str); 2] {
         let scenario = self.scenario();
-        let loses = self.loss().is_some();
+        let loses_leader = self.loss().is_some();
         [
             (
                 scenario == Scenario::Scale
-                    && (!self.own_cluster || loses || self.restart || self.reads.is_some() || self.clients.len() > 1),
+                    && (!self.own_cluster
+                        || loses_leader
+                        || self.restart
+                        || self.reads.is_some()
+                        || self.clients.len() > 1),
                 "the scenario scale needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, --reads, or list of clients",
             ),
             (
@@ -287,10 +296,10 @@ impl BenchArgs {
     fn check(&self) -> Result<(), Failure> {
         use Scenario::*;
         let scenario = self.scenario();
-        let loses = self.loss().is_some();
+        let loses_leader = self.loss().is_some();
         let has_subscribers = matches!(scenario, Subscribers | Scenario::Live);
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
-        let mistakes = [
+        let violations = [
             (
                 !matches!(scenario, Many | Join | Restart | Rollout | Scenario::Scale) && self.machines.is_some(),
                 "--machines is only for many, join, restart, rollout and scale",
@@ -308,11 +317,11 @@ impl BenchArgs {
             ),
             (
                 matches!(scenario, Snapshot | Restart | CatchUp | Join | Neighbors | Calls | Rollout)
-                    && (!self.own_cluster || loses || self.restart || has_lists || self.rate.len() > 1),
+                    && (!self.own_cluster || loses_leader || self.restart || has_lists || self.rate.len() > 1),
                 "this scenario needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
             ),
             (
-                scenario == Many && (loses || self.restart || self.preload.is_some() || has_lists),
+                scenario == Many && (loses_leader || self.restart || self.preload.is_some() || has_lists),
                 "the scenario many takes no --kill-leader, --stop-leader, --restart, --preload, or lists of values",
             ),
             (
@@ -320,7 +329,7 @@ impl BenchArgs {
                 "--subscribers is only for the scenarios subscribers and live",
             ),
             (
-                has_subscribers && (!self.own_cluster || loses || self.restart || has_lists),
+                has_subscribers && (!self.own_cluster || loses_leader || self.restart || has_lists),
                 "the scenarios subscribers and live need --own-cluster, and take no --kill-leader, --stop-leader, --restart, or lists",
             ),
             (
@@ -328,7 +337,7 @@ impl BenchArgs {
                 "--busy and --nice are only for the scenario starved",
             ),
             (
-                scenario == Scenario::Starved && (!self.own_cluster || loses),
+                scenario == Scenario::Starved && (!self.own_cluster || loses_leader),
                 "the scenario starved needs --own-cluster, and takes no --kill-leader or --stop-leader",
             ),
             (
@@ -342,17 +351,20 @@ impl BenchArgs {
             ),
             (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
-                scenario == Overload && (loses || self.restart),
+                scenario == Overload && (loses_leader || self.restart),
                 "the scenario overload takes no --kill-leader, --stop-leader or --restart",
             ),
-            (loses && self.to == To::Leader, "clients need another host when the leader is lost: leave --to out"),
             (
-                self.cluster_size.contains(&1) && (loses || self.to == To::Follower || scenario == CatchUp),
+                loses_leader && self.to == To::Leader,
+                "clients need another host when the leader is lost: leave --to out",
+            ),
+            (
+                self.cluster_size.contains(&1) && (loses_leader || self.to == To::Follower || scenario == CatchUp),
                 "a cluster of one host has no follower: use --cluster-size 3",
             ),
         ];
-        let mut all = mistakes.into_iter().chain(self.mistakes_of_size());
-        all.find(|(is_made, _)| *is_made).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
+        let mut all = violations.into_iter().chain(self.mistakes_of_size());
+        all.find(|(is_violated, _)| *is_violated).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
     }
 
     /// The runs on each cluster, at least one: every combination of clients, rate and consistency.
@@ -360,31 +372,32 @@ impl BenchArgs {
         self.check()?;
         let scenario = self.scenario();
         let loss = self.loss();
-        let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
-        let usual = match scenario {
+        let without_warmup =
+            |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
+        let defaults = match scenario {
             Scenario::Stress | Scenario::Throttle | Scenario::Failover | Scenario::Scale => Plan::STRESS,
             Scenario::Snapshot | Scenario::Restart | Scenario::CatchUp | Scenario::Neighbors => Plan::STRESS,
-            Scenario::Join => cold(10),
-            Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..cold(20) },
+            Scenario::Join => without_warmup(10),
+            Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..without_warmup(20) },
             Scenario::Reads => Plan { reads_percent: 100, ..Plan::STRESS },
             Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
             Scenario::Stream => Plan::STREAM,
             Scenario::Overload => Plan { clients: 256, ..Plan::STRESS },
-            Scenario::Many | Scenario::Rollout => cold(4),
-            Scenario::Calls => Plan { warmup: Duration::from_secs(1), ..cold(4) },
-            Scenario::Starved => cold(120),
-            Scenario::Subscribers | Scenario::Live => Plan { warmup: Duration::from_secs(1), ..cold(5) },
+            Scenario::Many | Scenario::Rollout => without_warmup(4),
+            Scenario::Calls => Plan { warmup: Duration::from_secs(1), ..without_warmup(4) },
+            Scenario::Starved => without_warmup(120),
+            Scenario::Subscribers | Scenario::Live => Plan { warmup: Duration::from_secs(1), ..without_warmup(5) },
         };
         let plan = Plan {
             to: self.to,
-            clients_per_connection: self.clients_per_connection.map_or(usual.clients_per_connection, usize::from),
-            reads_percent: self.reads.unwrap_or(usual.reads_percent),
+            clients_per_connection: self.clients_per_connection.map_or(defaults.clients_per_connection, usize::from),
+            reads_percent: self.reads.unwrap_or(defaults.reads_percent),
             sessions: self.sessions || loss.is_some(),
             loss: loss.map(|loss| if self.own_cluster { loss } else { Loss::ByOperator }),
-            warmup: self.warmup.map_or(usual.warmup, Duration::from_secs),
-            measured: self.seconds.map_or(usual.measured, Duration::from_secs),
-            timeout: timeout.or(if loss.is_some() { ATTEMPT_TIMEOUT } else { usual.timeout }),
-            ..usual
+            warmup: self.warmup.map_or(defaults.warmup, Duration::from_secs),
+            measured: self.seconds.map_or(defaults.measured, Duration::from_secs),
+            timeout: timeout.or(if loss.is_some() { ATTEMPT_TIMEOUT } else { defaults.timeout }),
+            ..defaults
         };
         let ramp = |rate| Pace::Ramp((rate > 0).then_some(rate));
         let paces = match scenario {
@@ -398,7 +411,7 @@ impl BenchArgs {
         let levels = if scenario == Scenario::Reads { Level::value_variants() } else { &[Level::Local] };
         let mut plans = Vec::new();
         for consistency in or(&self.consistency, levels) {
-            for clients in or(&self.clients, &[usual.clients as u32]) {
+            for clients in or(&self.clients, &[defaults.clients as u32]) {
                 plans.extend(paces.iter().map(|&pace| Plan { consistency, clients: clients as usize, pace, ..plan }));
             }
         }

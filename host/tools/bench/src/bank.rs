@@ -1,7 +1,8 @@
-//! The bank's load: its size, its calls of the module (examples/bank/proto/bank.proto), and the checks of replies and sums.
+//! The bank's load: its size, its calls of the module (examples/bank/proto/bank.proto), and the checks of replies and
+//! sums.
 //!
-//! A client cannot know a balance, because others deposit too. So each amount is a multiple of its account's number: then
-//! each balance must be one, and the reply to a deposit must be at least its amount.
+//! A client cannot know a balance, because others deposit too. So each amount is a multiple of its account's number:
+//! then each balance must be one, and the reply to a deposit must be at least its amount.
 
 use std::{
     sync::{
@@ -108,7 +109,7 @@ impl Bank {
     }
 }
 
-/// What the clients have learned from their calls.
+/// What the clients know of their calls, against which the bank's books are checked afterwards.
 #[derive(Default)]
 pub struct Receipts {
     confirmed: AtomicU64,
@@ -168,7 +169,8 @@ pub struct Books {
 }
 
 impl Books {
-    /// Fails unless the sums are equal, and the history has the confirmed deposits and at most the `unknown` ones besides.
+    /// Fails unless the sums are equal, and the history has the confirmed deposits and at most the `unknown` ones
+    /// besides.
     pub fn check(&self, system: &str, confirmed: u64, unknown: u64) -> Result<(), Failure> {
         let Self { sums: [accounts, tellers, branches, history], deposits } = *self;
         if self.sums != [history; 4] {

@@ -1,5 +1,6 @@
-//! The scenario `calls`: the rate of calls between two machines, the delay until an HTTP request leaves, and what pending calls
-//! of a dead server cost. Each is compared with clients' writes to the same machine, which has the module `teller`.
+//! The scenario `calls`: the rate of calls between two machines, the delay until an HTTP request leaves, and what
+//! pending calls of a dead server cost. Each is compared with clients' writes to the same machine, which has the module
+//! `teller`.
 
 use std::{
     net::Ipv4Addr,
@@ -40,7 +41,8 @@ use crate::{
 const REQUEST: &str = "/teller.v1.Teller/Request";
 /// Number of calls that one write makes.
 const CALLS_PER_WRITE: u32 = 100;
-/// Number of pending calls of a machine from which no more are made. It keeps the sender busy between two questions.
+/// When this many calls are pending, the scenario waits until half of them have ended. The rest keep the sender busy
+/// meanwhile.
 const BACKLOG: u64 = 4_000;
 /// Pause between two questions about the pending calls, or about the leader.
 const POLL: Duration = Duration::from_millis(10);
@@ -59,13 +61,22 @@ struct Round {
     runs: [Run; 2],
 }
 
-/// Measures `rounds` times, each time with a new machine that calls `main`. Returns the results, and the runs with writes.
+/// The settings of the scenario `calls`.
+pub struct CallsScenario {
+    pub data: Data,
+    /// Number of calls of a dead server that are pending during the second run of each round.
+    pub pending: u32,
+    pub plan: Plan,
+    pub rounds: u32,
+}
+
+/// Measures each round with a new machine that calls `main`. Returns the results, and the runs with writes.
 pub async fn run(
     cluster: &mut Cluster,
-    (data, pending): (Data, u32),
-    (plan, rounds): (Plan, u32),
+    scenario: CallsScenario,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
+    let CallsScenario { data, pending, plan, rounds } = scenario;
     // A port that is bound and does not listen refuses connections, and no other program can take it.
     let dead = TcpSocket::new_v4().map_err(no_server)?;
     let dead_address =
@@ -88,7 +99,7 @@ pub async fn run(
     Ok((results(&measured, pending), measured.into_iter().flat_map(|round| round.runs).collect()))
 }
 
-/// The medians of the rounds and their ratios, which are also told to people.
+/// Prints the medians of the rounds and their ratios, and returns them as JSON.
 fn results(rounds: &[Round], pending: u32) -> Value {
     let medians = |figure: fn(&Round, usize) -> f64| {
         [0, 1].map(|which| median(rounds.iter().map(|round| figure(round, which)).collect()))
@@ -129,8 +140,8 @@ struct Sender {
 
 impl Sender {
     async fn at_leader(cluster: &Cluster, timeout: Timeout) -> Result<Self, Failure> {
-        let begun = Instant::now();
-        for address in cluster.addresses.iter().cycle().take_while(|_| begun.elapsed() < LEADER_LIMIT) {
+        let started_at = Instant::now();
+        for address in cluster.addresses.iter().cycle().take_while(|_| started_at.elapsed() < LEADER_LIMIT) {
             if led_by(address).await.is_some_and(|machines| machines.contains(&machine_name(0))) {
                 let connection = Connection::to_any(std::slice::from_ref(address), timeout).await?;
                 let this = Self { link: Link::new(address, false, LIMIT)?, connection };
@@ -152,16 +163,16 @@ impl Sender {
     /// Waits until at most so many calls have not ended, at `index` or later. Returns their number.
     async fn until_pending(&self, at_most: u64, index: u64) -> Result<u64, Failure> {
         let mut client = CallsClient::new(self.connection.channel.clone());
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let asked = ListCalls { machine: machine_name(0), limit: 1, ..ListCalls::default() };
-            let list = client.list(self.connection.request(asked)).await;
+            let request = ListCalls { machine: machine_name(0), limit: 1, ..ListCalls::default() };
+            let list = client.list(self.connection.request(request)).await;
             let list = list.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner();
             let pending = list.pending + list.handling + list.parked;
             if list.index >= index && pending <= at_most {
                 return Ok(pending);
             }
-            if begun.elapsed() > LIMIT {
+            if started_at.elapsed() > LIMIT {
                 let why = list.calls.first().map_or("", |call| &call.failure);
                 return Err(Failure::refused(format!("{pending} calls do not end: {why}")));
             }
@@ -169,7 +180,8 @@ impl Sender {
         }
     }
 
-    /// Has the machine call `main` for this long. Returns the calls a second, from making the first to the end of the last.
+    /// Has the machine call `main` for this long. Returns the calls a second, from making the first to the end of the
+    /// last.
     async fn rate(&self, has_handler: bool, time: Duration) -> Result<f64, Failure> {
         let calls = MachineCall {
             machine: MAIN_NAME.to_owned(),
@@ -180,21 +192,21 @@ impl Sender {
         };
         let before = self.received().await?;
         let bar = progress(time.as_secs(), "s of calls");
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut made = 0;
         let mut pending = 0;
         let mut index = 0;
-        while begun.elapsed() < time {
+        while started_at.elapsed() < time {
             index = self.write("/teller.v1.Teller/Call", &calls).await?;
             made += u64::from(CALLS_PER_WRITE);
             pending += u64::from(CALLS_PER_WRITE);
             if pending >= BACKLOG {
                 pending = self.until_pending(BACKLOG / 2, index).await?;
-                bar.set_position(begun.elapsed().as_secs());
+                bar.set_position(started_at.elapsed().as_secs());
             }
         }
         self.until_pending(0, index).await?;
-        let rate = made as f64 / begun.elapsed().as_secs_f64();
+        let rate = made as f64 / started_at.elapsed().as_secs_f64();
         let applied = self.received().await? - before;
         if applied != made.cast_signed() {
             return Err(Failure::refused(format!("of {made} calls, {MAIN_NAME} has applied {applied}")));
@@ -208,8 +220,8 @@ impl Sender {
         Ok(Totals::decode(self.link.insist(&read).await?.payload).map_err(anyhow::Error::from)?.balance)
     }
 
-    /// For this long, sends a plain write and one that makes an HTTP call, in turns. Returns the median times from sending them:
-    /// until the reply to the former, and until the request of the latter has arrived.
+    /// For this long, sends a plain write and one that makes an HTTP call, in turns. Returns the median times from
+    /// sending them: until the reply to the former, and until the request of the latter has arrived.
     async fn delays_ms(&self, time: Duration) -> Result<[f64; 2], Failure> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(no_server)?;
         let url = format!("http://{}/", listener.local_addr().map_err(no_server)?);
@@ -217,9 +229,9 @@ impl Sender {
         let (arrived, mut arrivals) = mpsc::channel(1);
         let _server = JoinSet::from_iter([serve(listener, arrived)]);
         let mut times = [Vec::new(), Vec::new()];
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut index = 0;
-        while begun.elapsed() < time {
+        while started_at.elapsed() < time {
             sleep(PAUSE).await;
             let sent = Instant::now();
             self.write(DEPOSIT, &DepositRequest { amount: 1 }).await?;

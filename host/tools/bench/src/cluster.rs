@@ -1,5 +1,5 @@
-//! The cluster under load: a given one, or one of Telegraft or etcd that the benchmark starts. Hosts are identified by their
-//! position in the list of addresses.
+//! The cluster under load: a given one, or one of Telegraft or etcd that the benchmark starts. Hosts are identified by
+//! their position in the list of addresses.
 
 use std::{
     net::SocketAddr,
@@ -202,7 +202,7 @@ impl Cluster {
         local.hosts.iter().filter_map(|host| host.pid()).collect()
     }
 
-    /// The sum of a metric without labels. It is 0 unless the benchmark has started hosts of Telegraft.
+    /// The sum over all hosts of a metric without labels. It is 0 unless the benchmark has started hosts of Telegraft.
     pub async fn counted(&self, name: &str) -> Result<u64, Failure> {
         let Hosts::Telegraft(local) = &self.hosts else { return Ok(0) };
         let mut sum = 0;
@@ -225,9 +225,11 @@ impl Cluster {
         Ok(vec![self.addresses[host].clone()])
     }
 
-    /// The first host that leads, or that does not. Only waits for an election in a cluster of the benchmark.
+    /// The position of the host that leads `main` if `leads` is true, otherwise that of the first follower. In a
+    /// cluster that the benchmark has started, this waits for an election. In a given cluster, it fails at once if
+    /// there is no such host.
     pub async fn find(&mut self, leads: bool) -> Result<usize, Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             self.check()?;
             for (host, address) in self.addresses.iter().enumerate() {
@@ -235,7 +237,7 @@ impl Cluster {
                     return Ok(host);
                 }
             }
-            if self.is_given() || begun.elapsed() > LEADER_LIMIT {
+            if self.is_given() || started_at.elapsed() > LEADER_LIMIT {
                 let role = if leads { "the leader" } else { "a follower" };
                 return Err(Failure::refused(format!("none of these hosts is {role}: {}", self.addresses.join(", "))));
             }
@@ -243,6 +245,7 @@ impl Cluster {
         }
     }
 
+    /// Whether the host with this address leads `main`, or etcd's cluster; `None` if it does not answer.
     async fn leads(&self, address: &str) -> Option<bool> {
         if matches!(self.hosts, Hosts::Etcd(_)) {
             return etcd::leads(&Link::new(address, false, Timeout::default().usual()).ok()?).await;

@@ -1,5 +1,5 @@
-//! Divides this computer's cores between the clients and the hosts of an own cluster. On shared cores, more load leaves the hosts
-//! less time, and the clients cannot send what they should.
+//! Divides this computer's cores between the clients and the hosts of an own cluster. On shared cores, more load leaves
+//! the hosts less time, and the clients cannot send what they should.
 
 /// The numbers of the cores on which each side runs.
 pub struct Cores {

@@ -30,8 +30,11 @@ impl Network {
     pub async fn start(ports: &[Ports], round_trip: Duration) -> Result<Self, Failure> {
         let mut peers = Vec::from_iter(ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)));
         let mut proxies = JoinSet::new();
+        if round_trip.is_zero() {
+            return Ok(Self { peers, _proxies: proxies });
+        }
         let failed = |error| Failure::refused(format!("cannot start a proxy: {error}"));
-        for peer in peers.iter_mut().filter(|_| !round_trip.is_zero()) {
+        for peer in &mut peers {
             let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
             let target = std::mem::replace(peer, listener.local_addr().map_err(failed)?.to_string());
             proxies.spawn(async move {
@@ -44,6 +47,7 @@ impl Network {
     }
 }
 
+/// Connects an accepted socket to `target`, and delays the bytes in both directions.
 async fn relay(near: TcpStream, target: String, delay: Duration) -> io::Result<()> {
     let far = TcpStream::connect(target).await?;
     near.set_nodelay(true).and(far.set_nodelay(true))?;
@@ -52,6 +56,8 @@ async fn relay(near: TcpStream, target: String, delay: Duration) -> io::Result<(
     tokio::try_join!(carry(from_near, to_far, delay), carry(from_far, to_near, delay)).map(drop)
 }
 
+/// Copies one direction of a connection. Each piece is written `delay` after it was read. Reading goes on meanwhile, so
+/// the delay adds latency without limiting the throughput.
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
     let (sent, mut under_way) = mpsc::channel(READS_MAX);
     let read = async move {

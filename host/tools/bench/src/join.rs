@@ -31,15 +31,25 @@ const POLL: Duration = Duration::from_millis(200);
 const SETTLED_BYTES_MAX: u64 = 1 << 20;
 const SETTLE_SECONDS_MAX: u32 = 120;
 
-/// Fills `machines` with `megabytes` of values in all. Runs the load `rounds` times, and then again while a host joins and the
-/// machines are balanced, until that is done. Returns the results, and the runs.
+/// The settings of the scenario `join`.
+pub struct JoinScenario {
+    pub data: Data,
+    pub machines: u32,
+    /// The size of the values in all machines together.
+    pub megabytes: u32,
+    pub plan: Plan,
+    /// Number of runs before the host joins.
+    pub rounds: u32,
+}
+
+/// Creates and fills the machines. Runs the load for the given rounds, and then again and again while a host joins and
+/// the machines are balanced. Returns the results, and the runs.
 pub async fn run(
     cluster: &mut Cluster,
-    data: Data,
-    (machines, megabytes): (u32, u32),
-    (plan, rounds): (Plan, u32),
+    scenario: JoinScenario,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
+    let JoinScenario { data, machines, megabytes, plan, rounds } = scenario;
     let hosts = cluster.addresses.len();
     let count = machines as usize;
     many::create(&cluster.addresses, machines, hosts as u32, timeout).await?;
@@ -82,7 +92,8 @@ pub async fn run(
     Ok((results, before))
 }
 
-/// Waits until the hosts and the system have written all values to their final places. That work would count as the usual latency.
+/// Waits until the hosts and the system have written all values to their final places. That work would count as the
+/// usual latency.
 async fn until_settled(cluster: &Cluster) {
     let written = || cluster.usage().iter().flatten().filter_map(|usage| usage.disk_bytes).sum::<u64>();
     for _ in 0..SETTLE_SECONDS_MAX {
@@ -101,20 +112,23 @@ pub fn p99_ms(runs: &[Run]) -> f64 {
     milliseconds(Duration::from_micros(all.map_or(0, |all| all.value_at_percentile(99.0))))
 }
 
-/// Waits until the cluster has so many hosts, and balances its machines. Returns how long that took, and the number of the last
-/// host's replicas.
+/// Waits until the cluster has so many hosts, and balances its machines. Returns how long that took, and the number of
+/// the last host's replicas.
 async fn balance(connection: &Connection, hosts: usize) -> Result<(Duration, u32), Failure> {
     let mut client = ClusterClient::new(connection.channel.clone());
-    let begun = Instant::now();
-    while begun.elapsed() < JOIN_LIMIT {
+    let started_at = Instant::now();
+    while started_at.elapsed() < JOIN_LIMIT {
         tokio::time::sleep(POLL).await;
         let listed = client.hosts(connection.request(ListHosts {})).await;
         let listed = listed.map_err(|status| Failure::of_read("listing the hosts", &status))?.into_inner().hosts;
         // A refusal is temporary here: the new host is not connected yet, or a leader has changed.
         if let Some(new) = listed.get(hosts - 1)
-            && client.balance(connection.request(BalanceMachines {})).await.is_ok_and(|left| left.get_ref().moving == 0)
+            && client
+                .balance(connection.request(BalanceMachines {}))
+                .await
+                .is_ok_and(|reply| reply.get_ref().moving == 0)
         {
-            return Ok((begun.elapsed(), new.replicas));
+            return Ok((started_at.elapsed(), new.replicas));
         }
     }
     Err(Failure::refused(format!("the new host has not got its replicas within {} s", JOIN_LIMIT.as_secs())))

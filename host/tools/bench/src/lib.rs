@@ -9,7 +9,7 @@
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many`, `join`, `neighbors` | the scenarios with several machines: many of them, a new host, machines that use all their fuel |
 //! | `scale`, `delay` | the scenario with many hosts, and a slow network between hosts |
-//! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
+//! | `large_data` | the scenarios with much data: a snapshot, a restart, catching up |
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
 //! | `subscribers`, `live` | the scenarios with subscribers of events, and with live reads |
@@ -99,6 +99,7 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
             result = work => result,
             () = stop.wait() => Err(Failure::refused("stopped by a signal before the end")),
         };
+        // The scenario `many` may have created machines on a given cluster. They are dropped however it has ended.
         let Some(created) = created.take() else { return result };
         tokio::select! {
             dropped = created.drop_all() => {
@@ -115,6 +116,7 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
     result
 }
 
+/// Runs a scenario on each of its clusters, and writes the summary and the report.
 async fn scenario(
     args: &BenchArgs,
     hosts: &[String],
@@ -133,7 +135,7 @@ async fn scenario(
     if let Some(folder) = report.as_deref().filter(|report| report.is_dir()) {
         return Err(Failure::usage(format!("{} is a folder: name a file with --report", folder.display())));
     }
-    let cores = args.divides_cores().then(|| Cores::divided(args.site.threads.into())).flatten();
+    let cores = if args.divides_cores() { Cores::divided(args.site.threads.into()) } else { None };
     let mut bench =
         Bench { args, plans, module, cores, timeout, output, created, runs: Vec::new(), facts: Value::Null };
     for size in args.sizes() {
@@ -179,6 +181,7 @@ impl Bench<'_> {
         let Some(Cores { hosts, clients }) = &self.cores else { return start.await };
         stderr_line(format_args!("the hosts run on the cores {hosts:?}, and the clients on {clients:?}"));
         let failed = |error| Failure::refused(format!("cannot choose the cores: {error}; try --share-cores"));
+        // The hosts inherit the cores of this process, so it moves to theirs while it starts them.
         cores::move_to(std::process::id(), hosts).map_err(failed)?;
         let cluster = start.await?;
         cores::move_to(std::process::id(), clients).map_err(failed)?;
@@ -190,10 +193,11 @@ impl Bench<'_> {
         let args = self.args;
         stderr_line(format_args!("setting up the load on {}", counted(cluster.addresses.len() as u64, "host")));
         let (module, api) = install::install(&cluster.addresses, self.module.clone(), args.reuse, self.timeout).await?;
+        let file_system = if args.own_cluster { processes::file_system(&args.site.data) } else { None };
         self.facts = json!({
             "scenario": if args.idle.is_some() { "idle".to_owned() } else { name_of(&args.scenario()) },
             "module": { "name": module.name, "version": module.version, "digest": module.digest, "reuse": module.reuse },
-            "file_system": processes::file_system(&args.site.data).filter(|_| args.own_cluster),
+            "file_system": file_system,
         });
         if let Some((facts, runs)) = self.with_own_data(cluster, api).await? {
             self.print(facts.clone());
@@ -224,7 +228,7 @@ impl Bench<'_> {
         for plan in &self.plans {
             if args.scenario() == Scenario::Overload {
                 let done = |run: &Run| self.print(run.figures.clone());
-                let (mut results, mut runs) = overload::run(cluster, &workload, (*plan, args.rounds()), done).await?;
+                let (mut results, mut runs) = overload::run(cluster, &workload, *plan, args.rounds(), done).await?;
                 results["host_cores"] = json!(self.cores.as_ref().map(|cores| cores.hosts.len()));
                 self.print(results);
                 self.runs.append(&mut runs);
@@ -243,7 +247,8 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Runs the scenario if it is one that creates its data itself. Returns its results, and its runs.
+    /// Runs the scenario if it is one that creates its data itself, and returns its results and its runs. Returns
+    /// `None` for the other scenarios.
     async fn with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
         let args = self.args;
         let plan = self.plans[0];
@@ -260,7 +265,7 @@ impl Bench<'_> {
             Scenario::Rollout => {
                 let next = args.next.as_deref().map(read).transpose()?;
                 let next = next.unwrap_or_else(|| rollout::variant(self.module.as_deref().unwrap_or_default()));
-                rollout::run(cluster, (args.machines.unwrap_or(1_000), next), plan, timeout).await?
+                rollout::run(cluster, args.machines.unwrap_or(1_000), next, plan, timeout).await?
             }
             Scenario::Scale => scale::run(cluster, args.machines.unwrap_or(300), &self.plans, timeout).await?,
             Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout, self.created).await?,
@@ -268,26 +273,27 @@ impl Bench<'_> {
                 return Err(Failure::usage("this scenario needs the key-value module"));
             }
             Scenario::Join => {
-                let size = (args.machines.unwrap_or(100), args.megabytes.unwrap_or(1_000));
-                join::run(cluster, data, size, (plan, rounds), timeout).await?
+                let machines = args.machines.unwrap_or(100);
+                let megabytes = args.megabytes.unwrap_or(1_000);
+                join::run(cluster, join::JoinScenario { data, machines, megabytes, plan, rounds }, timeout).await?
             }
             Scenario::Neighbors => {
                 let greedy = args.greedy.as_deref().map(read).transpose()?.unwrap_or_default();
                 let workload = Workload::set_up(api, data, &cluster.addresses).await?;
-                neighbors::run(cluster, &workload, greedy, (plan, rounds), timeout).await?
+                let scenario = neighbors::NeighborsScenario { greedy, plan, rounds };
+                neighbors::run(cluster, &workload, scenario, timeout).await?
             }
-            Scenario::Snapshot => {
-                aging::snapshot(cluster, data, (args.megabytes.unwrap_or(1_000), rounds), plan).await?
-            }
+            Scenario::Snapshot => aging::snapshot(cluster, data, args.megabytes.unwrap_or(1_000), rounds, plan).await?,
             Scenario::Restart => {
-                let counts = (args.machines.unwrap_or(10), rounds);
-                (aging::restart(cluster, (api, data), counts, timeout).await?, Vec::new())
+                let scenario = aging::RestartScenario { api, data, machines: args.machines.unwrap_or(10), rounds };
+                (aging::restart(cluster, scenario, timeout).await?, Vec::new())
             }
             Scenario::Calls if api != Api::Teller => {
                 return Err(Failure::usage("the scenario calls needs the module of `telegraft module example teller`"));
             }
             Scenario::Calls => {
-                calls::run(cluster, (data, args.pending.unwrap_or(100_000)), (plan, rounds), timeout).await?
+                let pending = args.pending.unwrap_or(100_000);
+                calls::run(cluster, calls::CallsScenario { data, pending, plan, rounds }, timeout).await?
             }
             Scenario::CatchUp => (aging::catch_up(cluster, api, data).await?, Vec::new()),
             _ => return Ok(None),

@@ -171,11 +171,11 @@ impl Link {
 
     /// Sends a call again and again while the host starts, is overloaded or knows no leader.
     pub async fn insist(&self, call: &Call) -> Result<CallReply, Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             match self.call(call).await {
                 Ok(reply) => return Ok(reply),
-                Err(status) if is_transient(&status) && begun.elapsed() < PATIENCE => {
+                Err(status) if is_transient(&status) && started_at.elapsed() < PATIENCE => {
                     tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
                 }
                 Err(status) => {
@@ -189,6 +189,7 @@ impl Link {
         self.endpoint.uri().authority().map_or("", |authority| authority.as_str())
     }
 
+    /// A handle for sending on the link's HTTP/2 connection. Connects if there is no connection, or if it has failed.
     async fn connected(&self, connection: &Mutex<Option<SendRequest<Bytes>>>) -> Result<SendRequest<Bytes>, Status> {
         let mut connection = connection.lock().await;
         if let Some(sender) = connection.clone()
@@ -217,6 +218,7 @@ impl Link {
         Ok(request)
     }
 
+    /// Sends a call as a unary gRPC request of its own.
     async fn separately(
         &self,
         connection: &Mutex<Option<SendRequest<Bytes>>>,
@@ -252,6 +254,7 @@ impl Link {
         })
     }
 
+    /// Sends a call in the link's stream, which it opens if there is none or it has ended.
     async fn in_stream(&self, queue: &Mutex<Option<mpsc::Sender<Queued>>>, call: &Call) -> Result<CallReply, Status> {
         let queue = match &mut *queue.lock().await {
             Some(open) if !open.is_closed() => open.clone(),
@@ -271,7 +274,8 @@ impl Link {
     /// Opens a stream, and starts the task that hands out its replies.
     async fn open_stream(&self) -> Result<mpsc::Sender<Queued>, Status> {
         let (queue, queued) = mpsc::channel::<Queued>(QUEUE_MAX);
-        // Bounded by the calls that the host's flow control lets through.
+        // Passes each call's id and reply channel to the task below. It needs no bound of its own, because the host's
+        // flow control limits the calls that are sent.
         let (sent, mut newly_sent) = mpsc::unbounded_channel();
         let mut id = 0;
         let timeout_ms = self.timeout_ms;

@@ -1,5 +1,6 @@
-//! The scenario `live`: the memory of idle live reads, the time from a write to its last reader by live reads and by events at rising
-//! loads, and what live reads cost other writes. Each user of the chat watches the newest messages of one chat.
+//! The scenario `live`: the memory of idle live reads, the time from a write to its last reader by live reads and by
+//! events at rising loads, and what live reads cost other writes. Each user of the chat watches the newest messages of
+//! one chat.
 
 use std::{
     sync::Arc,
@@ -61,7 +62,7 @@ struct Point {
     /// Writes a second.
     rate: f64,
     writes: usize,
-    /// Runs for each write.
+    /// How often hosts have run live reads again, for each write.
     reruns: f64,
     /// The median and the p99, in milliseconds.
     live: [f64; 2],
@@ -100,7 +101,8 @@ impl Point {
     }
 }
 
-/// The last point before the curve first bends. A later one may seem good only because events are late too.
+/// The last point before the curve first bends, that is, before the p99 of live reads exceeds [`BEND`] times that of
+/// events. A later point may seem good only because events are late too.
 fn before_bend(curve: &[Point]) -> Option<&Point> {
     curve.iter().take_while(|point| point.live[1] <= BEND * point.events[1]).last()
 }
@@ -182,8 +184,9 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
         let chat_id = chat.chat_id(user, 0);
         let mut indexes: Indexes = if reads == 0 {
             let request = SubscribeRequest { user_id, ..Default::default() }.encode_to_vec().into();
-            let asked = WatchEvents { method: "chat.v1.Chat/Subscribe".to_owned(), request, ..WatchEvents::default() };
-            let stream = events.watch(token::request(asked)).await?.into_inner();
+            let subscription =
+                WatchEvents { method: "chat.v1.Chat/Subscribe".to_owned(), request, ..WatchEvents::default() };
+            let stream = events.watch(token::request(subscription)).await?.into_inner();
             stream.filter_map(async |event| event.ok()?.position.split('.').next()?.parse().ok()).boxed()
         } else {
             let read = |number| {
@@ -194,9 +197,9 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
                     GetChatMessagesRequest { user_id, chat_id, limit, ..Default::default() }.encode_to_vec().into();
                 LiveRead { method: "chat.v1.Chat/GetChatMessages".to_owned(), payload, ..LiveRead::default() }
             };
-            let asked = LiveReads { reads: (0..reads).map(read).collect(), ..LiveReads::default() };
+            let subscription = LiveReads { reads: (0..reads).map(read).collect(), ..LiveReads::default() };
             events
-                .live(token::request(asked))
+                .live(token::request(subscription))
                 .await?
                 .into_inner()
                 .filter_map(async |results| Some(results.ok()?.index))
@@ -210,8 +213,8 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
     opened.map_err(|status: tonic::Status| Failure::of_read("subscribing", &status))
 }
 
-/// Writes to all chats at a steady rate. Returns the median and the p99 of the time until the last member has a message, in
-/// milliseconds, and the number of writes.
+/// Writes to all chats at a steady rate. Returns the median and the p99 of the time until the last member has a
+/// message, in milliseconds, and the number of writes.
 async fn deliver(
     chat: &Arc<Workload>,
     hosts: &[String],
@@ -239,6 +242,8 @@ async fn deliver(
             links[number % links.len()].call(&write).await.map(|reply| (number % chats, reply.index, sent))
         });
     }
+    // For each user, the indexes that its stream has shown, with their times. A write has reached a member at the first
+    // index that is not below its own.
     let mut arrived = vec![Vec::<(u64, Instant)>::new(); users];
     let mut times = Vec::new();
     for write in writes.join_all().await {

@@ -132,7 +132,8 @@ async fn open_loop(shared: Arc<Shared>, rate: u32) {
     let Shared { begin, end, .. } = *shared;
     // An overload needs no exact times, and a wake-up for each call would take the cores from the hosts.
     let sleep_min = Duration::from_millis(matches!(shared.plan.pace, Pace::Overload { .. }).into());
-    // The runtime's timers have whole milliseconds, which would be added to the latencies.
+    // A thread of its own keeps the schedule: the runtime's timers have a resolution of a millisecond, which would be
+    // added to the latencies.
     tokio::task::spawn_blocking(move || {
         let times = (0..).map(|number| begin + Duration::from_secs(number) / rate);
         times.take_while(|at| *at < end).enumerate().try_for_each(|(number, at)| {
@@ -178,19 +179,23 @@ impl Client {
     }
 
     async fn closed_loop(mut self) {
-        while let Some(now) = Some(Instant::now()).filter(|now| *now < self.shared.end) {
+        loop {
+            let now = Instant::now();
+            if now >= self.shared.end {
+                break;
+            }
             self.read_or_write(now).await;
         }
     }
 
-    async fn read_or_write(&mut self, begun: Instant) {
+    async fn read_or_write(&mut self, started_at: Instant) {
         let Shared { plan, workload, .. } = &*self.shared;
         let call = if rand::random_range(0..100) < plan.reads_percent {
             workload.read(self.number, (plan.consistency, self.index), &self.written)
         } else {
             workload.write(self.number, 0)
         };
-        self.send(call, begun).await;
+        self.send(call, started_at).await;
     }
 
     /// Again and again, on any host: reads the messages of any user, and writes to one of that user's chats.
@@ -211,10 +216,12 @@ impl Client {
         }
     }
 
-    async fn send(&mut self, mut call: Call, begun: Instant) {
+    /// Sends a call, and counts its outcome, with a latency from `started_at`. A failed call is retried, on the next
+    /// connection, only if the plan loses the leader.
+    async fn send(&mut self, mut call: Call, started_at: Instant) {
         let shared = &*self.shared;
         let is_read = call.read.is_some();
-        if let Some((_, request_id)) = self.session.as_mut().filter(|_| !is_read) {
+        if !is_read && let Some((_, request_id)) = &mut self.session {
             *request_id += 1;
             call.session.clone_from(&self.session);
         }
@@ -225,10 +232,11 @@ impl Client {
                 Ok(reply) => {
                     let mut tally = shared.tally();
                     let now = Instant::now();
-                    tally.answered(is_read, begun, now);
+                    tally.answered(is_read, started_at, now);
                     tally.under_load += u64::from(now < shared.end);
                     if !is_read {
-                        (self.written, self.index) = (reply.payload, reply.index);
+                        self.written = reply.payload;
+                        self.index = reply.index;
                     }
                     return;
                 }
@@ -237,7 +245,7 @@ impl Client {
             shared.tally().failed(status_name(&status));
             shared.tally().failed_because(status.message());
             if let Pace::Overload { pauses, .. } = shared.plan.pace {
-                if let Some(pause) = pauses.then(|| status.get_details_retry_info()?.retry_delay).flatten() {
+                if pauses && let Some(pause) = status.get_details_retry_info().and_then(|info| info.retry_delay) {
                     *shared.pause(self.link) = Instant::now() + pause.min(shared.plan.timeout);
                 }
                 return;

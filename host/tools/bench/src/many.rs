@@ -1,6 +1,7 @@
-//! The scenario `many`: creates many machines with one module, and measures how fast that is, what they cost while they are
-//! idle, the writes a second to one, to a few and to many of them, how soon all take writes again after a host is killed, and
-//! how soon a host with them is ready after a restart. On a given cluster, it measures only the creation and the writes.
+//! The scenario `many`: creates many machines with one module, and measures how fast that is, what they cost while they
+//! are idle, the writes a second to one, to a few and to many of them, how soon all take writes again after a host is
+//! killed, and how soon a host with them is ready after a restart. On a given cluster, it measures only the creation
+//! and the writes.
 
 use std::{
     cell::Cell,
@@ -51,7 +52,8 @@ const ACTIVE_MAX: usize = 1_000;
 const LED_PERCENT: usize = 60;
 /// Pause between two questions whether a host has applied all entries.
 const APPLIED_POLL: Duration = Duration::from_millis(250);
-/// Number of times that the writes are measured. The runs take turns, so that other work on this computer affects all of them.
+/// Number of times that the writes are measured. The runs take turns, so that other work on this computer affects all
+/// of them.
 const ROUNDS: u32 = 2;
 
 /// The scenario's machines on a given cluster.
@@ -61,7 +63,8 @@ pub struct Created {
 }
 
 impl Created {
-    /// Drops those that exist. A creation that was interrupted may still complete afterwards; the next run then says so.
+    /// Drops those that exist. A creation that was interrupted may still complete afterwards; the next run then says
+    /// so.
     pub async fn drop_all(self) -> Result<(), Failure> {
         let Self { connection, count } = self;
         stderr_line("dropping the benchmark's machines");
@@ -175,7 +178,7 @@ async fn write(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Valu
     ))
 }
 
-/// Waits until the replicas of all new machines have been compared, or until no more of them are.
+/// Waits until the replicas of all new machines have compared their digests once, or until that makes no more progress.
 async fn until_compared(address: &str) {
     let mut before = usize::MAX;
     loop {
@@ -193,13 +196,13 @@ async fn until_compared(address: &str) {
 
 /// Writes to so many machines. Returns how long it took until all hosts had opened them.
 async fn open(addresses: &[String], count: usize) -> Result<Duration, Failure> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     Workload::set_up(Api::Machines(count), Data::default(), addresses).await?;
-    until_applied(addresses).await.map(|()| begun.elapsed())
+    until_applied(addresses).await.map(|()| started_at.elapsed())
 }
 
-/// Waits until the hosts have applied and committed all entries. A write is answered before its followers have, and their work would
-/// count in the next run.
+/// Waits until the hosts have applied and committed all entries. A write is answered before its followers have, and
+/// their work would count in the next run.
 async fn until_applied(addresses: &[String]) -> Result<(), Failure> {
     let deadline = Instant::now() + CREATION_LIMIT;
     for address in addresses {
@@ -246,15 +249,15 @@ async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value
         let machines = (0..active).zip(links.iter().cycle());
         try_join_all(machines.map(async |(machine, link)| link.insist(&write_to_machine(machine)).await)).await
     };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     write_to_all().await?;
-    let before = begun.elapsed();
+    let before = started_at.elapsed();
     lead_half(&cluster.addresses[host], &names).await?;
     let led = led_by(&cluster.addresses[host]).await.iter().flatten().filter(|name| names.contains(name)).count();
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     cluster.end(host, Loss::Killed).await?;
     write_to_all().await?;
-    let after = killed.elapsed();
+    let after = killed_at.elapsed();
     stderr_line(format_args!(
         "the leader of {led} of {active} active machines was killed; all had taken a write {after:.1?} later \
          ({before:.1?} without a kill)"

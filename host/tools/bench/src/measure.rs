@@ -24,7 +24,8 @@ use crate::{
 const SAMPLE_TIME_MIN: Duration = Duration::from_millis(250);
 /// Maximum number of samples in the planned time of a run.
 const SAMPLES_MAX: u32 = 240;
-/// Deadline of a call that finds out when a cluster serves again. A call that a host has lost delays the result by this much.
+/// Deadline of a call that finds out when a cluster serves again. A call that a host has lost delays the result by this
+/// much.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The counters at one time.
@@ -42,7 +43,8 @@ impl Reading {
     }
 }
 
-/// Runs a load, and samples it. Afterwards, all hosts run again.
+/// Runs a load, and samples it at intervals. If the plan has a loss, this also kills or stops the leader, and starts
+/// that host again afterwards.
 pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Run, Failure> {
     let hosts = cluster.targets(plan.to).await?;
     let mut figures = report::conditions(&plan, workload, &hosts, cluster.addresses.len());
@@ -57,7 +59,7 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
     }
     let mut last = first.clone();
     let mut samples = Vec::new();
-    let mut lost = None;
+    let mut leader_lost_at = None;
     while timeout(SAMPLE_TIME_MIN.max(plan.measured / SAMPLES_MAX), load.finish()).await.is_err() {
         cluster.check()?;
         let sample = sample(cluster, &load, first.at, &mut last);
@@ -65,16 +67,22 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
         bar.set_message(report::in_one_line(&sample, last.failures));
         samples.push(sample);
         let at_once = plan.loss == Some(Loss::KilledAtOnce);
-        if load.has_given_up() || at_once && lost.is_some_and(|lost| load.tally().newest_begun > lost) {
+        // Such a run ends as soon as a write is answered that began after the kill.
+        let has_recovered =
+            || at_once && leader_lost_at.is_some_and(|leader_lost_at| load.tally().newest_begun > leader_lost_at);
+        if load.has_given_up() || has_recovered() {
             break;
         }
-        let is_due = lost.is_none() && (at_once || first.at.elapsed() >= plan.measured / 2);
-        if let Some(loss) = plan.loss.filter(|loss| is_due && *loss != Loss::ByOperator) {
+        let is_due = leader_lost_at.is_none() && (at_once || first.at.elapsed() >= plan.measured / 2);
+        if is_due
+            && let Some(loss) = plan.loss
+            && loss != Loss::ByOperator
+        {
             let leader = cluster.find(true).await?;
             figures[format!("{}_host", loss.verb())] = json!(leader + 1);
             figures["leader_lost_at_seconds"] = json!(rounded(first.at.elapsed().as_secs_f64(), 3));
             cluster.end(leader, loss).await?;
-            lost = Some(Instant::now());
+            leader_lost_at = Some(Instant::now());
         }
     }
     figures["gave_up"] = json!(load.has_given_up());
@@ -94,7 +102,7 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
     if plan.loss.is_some() {
         figures["leader_gap_ms"] = json!(milliseconds(tally.gap(end.at)));
     }
-    if lost.is_some() {
+    if leader_lost_at.is_some() {
         cluster.start()?;
         workload.until_served(&cluster.addresses, plan.timeout).await?;
     }
@@ -153,8 +161,8 @@ pub async fn restart(cluster: &mut Cluster, workload: &Workload) -> Result<f64, 
     for host in 0..cluster.addresses.len() {
         cluster.end(host, Loss::Killed).await?;
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     cluster.start()?;
     workload.until_served(&cluster.addresses, PROBE_TIMEOUT).await?;
-    Ok(milliseconds(begun.elapsed()))
+    Ok(milliseconds(started_at.elapsed()))
 }

@@ -39,15 +39,23 @@ const CALLS: usize = 4;
 /// Deadline of such a call, which waits for the others.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates machines with the module `greedy`, and runs the load beside them, `rounds` times in turns. Returns the results, and the
-/// runs.
+/// The settings of the scenario `neighbors`.
+pub struct NeighborsScenario {
+    /// The module of the other machines, whose write uses all its fuel.
+    pub greedy: Bytes,
+    pub plan: Plan,
+    pub rounds: u32,
+}
+
+/// Creates the greedy machines. In each round, runs the load while none of them is called, then one, and so on. Returns
+/// the results, and the runs.
 pub async fn run(
     cluster: &mut Cluster,
     workload: &Arc<Workload>,
-    greedy: Bytes,
-    (plan, rounds): (Plan, u32),
+    scenario: NeighborsScenario,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
+    let NeighborsScenario { greedy, plan, rounds } = scenario;
     let mut connection = Connection::to_any(&cluster.addresses, timeout).await?;
     for name in (0..NEIGHBORS).map(machine_name) {
         let create = connection.request(CreateMachine { name: name.clone(), ..CreateMachine::default() });

@@ -17,8 +17,8 @@ use crate::{
 /// The runs after the first: the multiple of the capacity, and whether clients pause as long as refusals ask them to.
 const OVERLOADS: [(u32, bool); 3] = [(2, true), (4, true), (4, false)];
 
-/// The key of the calls that are answered in a second of the load. After its end the queues empty faster, because no calls have
-/// to be refused.
+/// The key of the calls that are answered in a second of the load. After its end the queues empty faster, because no
+/// calls have to be refused.
 const GOODPUT: &str = "goodput_per_second";
 /// The key of the CPU time of all hosts for one answered call.
 const HOSTS_CPU: &str = "cpu_us_per_operation";
@@ -27,7 +27,8 @@ const HOSTS_CPU: &str = "cpu_us_per_operation";
 pub async fn run(
     cluster: &mut Cluster,
     workload: &Arc<Workload>,
-    (closed, rounds): (Plan, u32),
+    closed: Plan,
+    rounds: u32,
     done: impl Fn(&Run),
 ) -> Result<(Value, Vec<Run>), Failure> {
     let mut runs = Vec::new();

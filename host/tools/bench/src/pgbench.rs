@@ -1,5 +1,5 @@
-//! The bank in PostgreSQL (`bank.sql`): the scripts with which pgbench makes and checks the calls of [`crate::bank`], and the
-//! figures from pgbench's log.
+//! The bank in PostgreSQL (`bank.sql`): the scripts with which pgbench makes and checks the calls of [`crate::bank`],
+//! and the figures from pgbench's log.
 
 use std::{
     fs::{self, File},
@@ -129,13 +129,13 @@ impl StoredBank {
 
     /// Shows the progress for some time. Fails as soon as pgbench or a server does.
     async fn watch(&mut self, pgbench: &mut Process, time: Duration, what: &'static str) -> Result<(), Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let bar = progress(time.as_secs(), "s").with_message(what);
-        let until = begun + time;
+        let until = started_at + time;
         while Instant::now() < until {
             self.postgres.check()?;
             pgbench.has_ended()?;
-            bar.set_position(begun.elapsed().as_secs());
+            bar.set_position(started_at.elapsed().as_secs());
             tokio::time::sleep_until(until.min(Instant::now() + POLL).into()).await;
         }
         Ok(())

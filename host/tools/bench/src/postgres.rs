@@ -1,5 +1,6 @@
 //! PostgreSQL, for the comparison: a primary and its standbys on loopback, in a temporary folder, and the programs that
-//! call them. A commit waits until the primary and one standby have synced it, like a write to three hosts of Telegraft.
+//! call them. A commit waits until the primary and one standby have synced it, like a write to three hosts of
+//! Telegraft.
 
 use std::{
     env,
@@ -185,17 +186,18 @@ impl Postgres {
         Ok(this)
     }
 
-    /// Waits until the primary answers, and each standby can confirm commits and has replayed all that is synced so far.
+    /// Waits until the primary answers, and each standby can confirm commits and has replayed all that is synced so
+    /// far.
     pub async fn until_replayed(&mut self) -> Result<(), Failure> {
         const READY: &str = "SELECT count(*) FROM pg_stat_replication \
                              WHERE sync_state = 'quorum' AND replay_lsn >= pg_current_wal_flush_lsn()";
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let standbys = (self.servers.len() - 1).to_string();
         loop {
             self.check()?;
             match self.psql(&["--command", READY]).await {
                 Ok(ready) if ready.trim() == standbys => return Ok(()),
-                _ if begun.elapsed() < READY_LIMIT => tokio::time::sleep(POLL).await,
+                _ if started_at.elapsed() < READY_LIMIT => tokio::time::sleep(POLL).await,
                 answer => {
                     return Err(Failure::refused(format!(
                         "only {} of {standbys} standbys of PostgreSQL caught up within {} s",

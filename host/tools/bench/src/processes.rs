@@ -1,5 +1,5 @@
-//! Reads information about processes from the kernel (proc(5)): CPU times, written bytes, memory, and the file system of
-//! their data.
+//! Reads information about processes from the kernel (proc(5)): CPU times, written bytes, memory, and the file system
+//! of their data.
 
 use std::{fs, path::Path};
 
@@ -16,7 +16,8 @@ pub struct Usage {
     pub disk_bytes: Option<u64>,
     /// Memory that it has in RAM now.
     pub memory_mb: u64,
-    /// The part of it that is not mapped files, such as the program. Processes share those, and the kernel can drop them.
+    /// The part of it that is not mapped files, such as the program. Processes share those, and the kernel can drop
+    /// them.
     pub own_memory_mb: u64,
 }
 
@@ -70,13 +71,14 @@ fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
 }
 
-/// The fields of /proc/PID/stat from the one with this number on. The second field, the program's name in parentheses, may
-/// contain anything.
+/// The fields of /proc/PID/stat from the one with this number on. The second field, the program's name in parentheses,
+/// may contain anything.
 fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
     Some(stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(number - 3))
 }
 
-/// Numbers of fields with CPU times: the user and system time of a process, and with those of its children that have ended.
+/// How many CPU times of /proc/PID/stat are summed. The first two are the user and system time of the process, and the
+/// next two are those of its children that have ended.
 const OWN: usize = 2;
 const WITH_ENDED: usize = 4;
 

@@ -142,8 +142,8 @@ pub fn speed(latencies: &Histogram<u64>, seconds: f64) -> Value {
     figures
 }
 
-/// What the clients saw. The main figures cover reads and writes together; if there are reads, each kind is also reported
-/// separately. With retries, an operation counts once, and each failed attempt counts as an error.
+/// What the clients saw. The main figures cover reads and writes together; if there are reads, each kind is also
+/// reported separately. With retries, an operation counts once, and each failed attempt counts as an error.
 pub fn answers(tally: &Tally, seconds: f64) -> Value {
     let all = tally.all();
     let mut figures = json!({ "operations": all.len(), "errors": tally.failures(), "errors_by_code": tally.errors, "errors_by_reason": tally.reasons });
@@ -156,17 +156,18 @@ pub fn answers(tally: &Tally, seconds: f64) -> Value {
 
 /// What the operations have cost. The hosts' figures are left out unless all hosts were measured for the whole time.
 pub fn costs(hosts: &[Option<Usage>], clients: Option<Usage>, operations: u64, seconds: f64) -> Value {
-    let each = |sum: f64| (operations > 0).then(|| rounded(sum / operations as f64, 1));
-    let mut figures = json!({ "client_cpu_us_per_operation": clients.and_then(|used| each(used.cpu_seconds * 1e6)) });
+    let per_operation = |sum: f64| (operations > 0).then(|| rounded(sum / operations as f64, 1));
+    let mut figures =
+        json!({ "client_cpu_us_per_operation": clients.and_then(|used| per_operation(used.cpu_seconds * 1e6)) });
     let hosts: Vec<Usage> = hosts.iter().copied().collect::<Option<_>>().unwrap_or_default();
     if !hosts.is_empty() {
         let disk_bytes: Option<u64> = hosts.iter().map(|host| host.disk_bytes).sum();
         let memory: Vec<u64> = hosts.iter().map(|host| host.memory_mb).collect();
         let more = json!({
             "host_cpu_percent": hosts.iter().map(|host| host.cpu_percent(seconds)).collect::<Vec<_>>(),
-            "cpu_us_per_operation": each(hosts.iter().map(|host| host.cpu_seconds * 1e6).sum()),
-            "busiest_host_cpu_us_per_operation": each(hosts.iter().map(|host| host.cpu_seconds * 1e6).fold(0.0, f64::max)),
-            "disk_bytes_per_operation": disk_bytes.and_then(|bytes| each(bytes as f64 / hosts.len() as f64)),
+            "cpu_us_per_operation": per_operation(hosts.iter().map(|host| host.cpu_seconds * 1e6).sum()),
+            "busiest_host_cpu_us_per_operation": per_operation(hosts.iter().map(|host| host.cpu_seconds * 1e6).fold(0.0, f64::max)),
+            "disk_bytes_per_operation": disk_bytes.and_then(|bytes| per_operation(bytes as f64 / hosts.len() as f64)),
             "host_memory_mb": memory,
             "host_memory_mb_max": memory.iter().max(),
         });

@@ -1,4 +1,5 @@
-//! The scenario `rollout`: how long the cluster takes to upgrade many small machines, and what that does to their writes.
+//! The scenario `rollout`: how long the cluster takes to upgrade many small machines, and what that does to their
+//! writes.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -37,11 +38,12 @@ pub fn variant(module: &[u8]) -> Bytes {
     [module, SECTION].concat().into()
 }
 
-/// Creates machines like `main`, runs the load, and then again while `next` is rolled out to them, until that is done. Returns
-/// the results, and the runs.
+/// Creates machines like `main`, runs the load, and then again while `next` is rolled out to them, until that is done.
+/// Returns the results, and the runs.
 pub async fn run(
     cluster: &mut Cluster,
-    (count, next): (u32, Bytes),
+    count: u32,
+    next: Bytes,
     plan: Plan,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
@@ -85,11 +87,11 @@ pub async fn run(
 
 /// Uploads a module for the connection's prefix, and rolls it out. Returns the rollout, and how long both took.
 async fn roll_out(connection: &Connection, module: Bytes) -> Result<(Rollout, Duration), Failure> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut client = connection.rollouts();
     let digest = upload(connection, module, false).await?.digest;
-    let asked = StartRollout { machines: connection.machine.clone(), digest, ..StartRollout::default() };
-    let started = client.start(connection.request_within(asked, UPLOAD_TIMEOUT)).await;
+    let request = StartRollout { machines: connection.machine.clone(), digest, ..StartRollout::default() };
+    let started = client.start(connection.request_within(request, UPLOAD_TIMEOUT)).await;
     let mut rollout = started.map_err(|status| Failure::of_status("starting the rollout", &status))?.into_inner();
     let bar = progress(rollout.total.into(), "machines upgraded");
     while rollout.state() == State::Running {
@@ -106,7 +108,7 @@ async fn roll_out(connection: &Connection, module: Bytes) -> Result<(Rollout, Du
             reason.unwrap_or_default()
         )));
     }
-    Ok((rollout, begun.elapsed()))
+    Ok((rollout, started_at.elapsed()))
 }
 
 async fn get(connection: &Connection, number: u64, with_outcomes: bool) -> Result<Rollout, Failure> {

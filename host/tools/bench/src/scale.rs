@@ -1,6 +1,6 @@
-//! The scenario `scale`: what it costs to be a member of a cluster, and what each further write costs there. Two fixed rates tell
-//! these apart. If there are enough cores to give each host the same share in every cluster, it also finds the capacity.
-//! Clients call any host, as behind a load balancer.
+//! The scenario `scale`: what it costs to be a member of a cluster, and what each further write costs there. Two fixed
+//! rates tell these apart. If there are enough cores to give each host the same share in every cluster, it also finds
+//! the capacity. Clients call any host, as behind a load balancer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,14 +15,16 @@ use crate::{
     workload::{Api, Data, Workload},
 };
 
-/// Time in which the hosts spread the leaders of new machines and compare their replicas, and that in which they are then measured.
+/// Time in which the hosts spread the leaders of new machines and compare their replicas, and that in which they are
+/// then measured.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Number of hosts that share a core while the capacity is measured.
 const HOSTS_PER_CORE: usize = 3;
 const ELECTIONS: &str = "telegraft_elections_total";
 
-/// Creates machines like `main`, and measures the hosts without load and with each plan. Returns the results, and the runs.
+/// Creates machines like `main`, and measures the hosts without load and with each plan. Returns the results, and the
+/// runs.
 pub async fn run(
     cluster: &mut Cluster,
     count: u32,
@@ -40,12 +42,18 @@ pub async fn run(
     for plan in plans {
         runs.push(measure::load(cluster, &workload, *plan).await?);
     }
-    let load = |run: Option<&Run>| {
+    // The cost of a further write is the slope of the hosts' CPU time over the rate, between the first and the last
+    // run.
+    let rate_and_cpu_us = |run: Option<&Run>| {
         let rate = run?.figure("operations_per_second")?;
         Some((rate, rate * run?.figure("cpu_us_per_operation")?))
     };
-    let further =
-        load(runs.first()).zip(load(runs.last())).map(|(low, high)| ((high.1 - low.1) / (high.0 - low.0)).round());
+    let further = match (rate_and_cpu_us(runs.first()), rate_and_cpu_us(runs.last())) {
+        (Some((low_rate, low_cpu_us)), Some((high_rate, high_cpu_us))) => {
+            Some(((high_cpu_us - low_cpu_us) / (high_rate - low_rate)).round())
+        }
+        _ => None,
+    };
     // Hosts that have no core to spare use the same CPU time at any rate.
     let further = further.filter(|us| us.is_finite() && *us > 0.0);
     let cost = further.map_or_else(
@@ -73,8 +81,8 @@ pub async fn run(
     Ok((results, runs))
 }
 
-/// Confines each host to its share of a core, as if it had a small computer of its own, and writes as fast as the hosts answer. The
-/// plan's clients are those of one core. They run on any core, which favors a cluster that leaves one free.
+/// Confines each host to its share of a core, as if it had a small computer of its own, and writes as fast as the hosts
+/// answer. The plan's clients are those of one core. They run on any core, which favors a cluster that leaves one free.
 /// Returns `None` if the hosts do not fill whole cores, or need more than there are.
 async fn capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
     let processes = cluster.processes();

@@ -1,5 +1,5 @@
-//! The scenario `starved`: hosts at a low priority get few writes, while other threads keep all cores busy. Owns these threads,
-//! and counts the elections.
+//! The scenario `starved`: hosts at a low priority get few writes, while other threads keep all cores busy. Owns these
+//! threads, and counts the elections.
 
 use std::{fs, sync::Arc, thread, time::Instant};
 
@@ -29,7 +29,7 @@ pub async fn run(
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let busy = busy.map_or(BUSY_PER_CORE * cores, usize::from);
     let before = cluster.counted(ELECTIONS).await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let running = Arc::new(());
     for _ in 0..busy {
         let running = Arc::downgrade(&running);
@@ -42,7 +42,7 @@ pub async fn run(
     let mut run = measure::load(cluster, workload, plan).await?;
     let load = fs::read_to_string("/proc/loadavg").ok().and_then(|text| text.split(' ').next()?.parse::<f64>().ok());
     drop(running);
-    let hours = begun.elapsed().as_secs_f64() / 3_600.0;
+    let hours = started_at.elapsed().as_secs_f64() / 3_600.0;
     let elections = cluster.counted(ELECTIONS).await?.saturating_sub(before);
     let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), counted(busy as u64, "busy thread"));
     let more = json!({

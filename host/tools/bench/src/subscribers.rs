@@ -1,5 +1,6 @@
-//! The scenario `subscribers`: measures the memory of idle subscribers, the time from a write to many subscribers, and what
-//! subscribers of quiet topics cost other writes. They subscribe to the chat's messages, like its client libraries.
+//! The scenario `subscribers`: measures the memory of idle subscribers, the time from a write to many subscribers, and
+//! what subscribers of quiet topics cost other writes. They subscribe to the chat's messages, like its client
+//! libraries.
 
 use std::{
     sync::Arc,
@@ -42,8 +43,8 @@ const MESSAGES_PER_SECOND: u64 = 20;
 const DELIVERY_LIMIT: Duration = Duration::from_secs(30);
 /// Pause before the memory is read.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Number of times that the writes are measured with and without subscribers. The runs take turns, so that other work on this
-/// computer affects both.
+/// Number of times that the writes are measured with and without subscribers. The runs take turns, so that other work
+/// on this computer affects both.
 const ROUNDS: usize = 4;
 
 /// The members of one chat, who subscribe.
@@ -53,7 +54,8 @@ struct Members {
     timeout: Timeout,
 }
 
-/// Measures with `idle` subscribers, then with a tenth and a hundredth of them. Returns the results, and the runs with writes.
+/// Measures with `idle` subscribers, then with a tenth and a hundredth of them. Returns the results, and the runs with
+/// writes.
 pub async fn run(
     cluster: &mut Cluster,
     workload: &Arc<Workload>,
@@ -118,16 +120,16 @@ impl Members {
         let bar = progress(count as u64, "subscribers");
         let subscribe = async |number: usize| {
             let request = self.method.encode(&json!({ "userId": self.chat.user_id(number) }).to_string())?;
-            let asked = WatchEvents { method: SUBSCRIBE.to_owned(), request, ..WatchEvents::default() };
-            let begun = connections[number % connections.len()].events().watch(token::request(asked)).await;
+            let subscription = WatchEvents { method: SUBSCRIBE.to_owned(), request, ..WatchEvents::default() };
+            let response = connections[number % connections.len()].events().watch(token::request(subscription)).await;
             bar.inc(1);
-            Ok(begun.map_err(|status| Failure::of_read("subscribing", &status))?.into_inner())
+            Ok(response.map_err(|status| Failure::of_read("subscribing", &status))?.into_inner())
         };
         stream::iter(0..count).map(subscribe).buffer_unordered(CONCURRENCY).try_collect().await
     }
 
-    /// Sends messages to the chat, one after the other. Returns the times from sending each until the last of `count` subscribers
-    /// had it, sorted.
+    /// Sends messages to the chat, one after the other. Returns the times from sending each until the last of `count`
+    /// subscribers had it, sorted.
     async fn deliver(&self, hosts: &[String; 1], count: usize, messages: u64) -> Result<Vec<Duration>, Failure> {
         let (sender, mut arrivals) = mpsc::unbounded_channel();
         let mut readers = JoinSet::new();

@@ -55,8 +55,8 @@ impl Tally {
     }
 
     /// Counts an answer.
-    pub fn answered(&mut self, is_read: bool, begun: Instant, now: Instant) {
-        let latency_us = (now - begun).as_micros() as u64;
+    pub fn answered(&mut self, is_read: bool, started_at: Instant, now: Instant) {
+        let latency_us = (now - started_at).as_micros() as u64;
         self.recent.saturating_record(latency_us);
         if is_read {
             self.reads.saturating_record(latency_us);
@@ -64,7 +64,7 @@ impl Tally {
             self.writes.saturating_record(latency_us);
             self.gap = self.gap(now);
             self.last_write = self.last_write.max(now);
-            self.newest_begun = self.newest_begun.max(begun);
+            self.newest_begun = self.newest_begun.max(started_at);
         }
     }
 
@@ -90,8 +90,8 @@ impl Tally {
         self.writes.clone() + &self.reads
     }
 
-    /// The longest time without an answered write. The time until `now` counts, so that a cluster that never recovered has a
-    /// long gap.
+    /// The longest time without an answered write. The time until `now` counts, so that a cluster that never recovered
+    /// has a long gap.
     pub fn gap(&self, now: Instant) -> Duration {
         self.gap.max(now - self.last_write)
     }

@@ -34,8 +34,8 @@ pub const GET_TOTALS: &str = "/teller.v1.Teller/GetTotals";
 /// How the names of many machines begin.
 pub const MACHINES_PREFIX: &str = "bench/";
 const CREATE_USER: &str = "/chat.v1.Chat/CreateUser";
-/// Random letters and digits, of which each write sends a part. The log compresses its tables, so a content that repeats would
-/// cost too few bytes.
+/// Random letters and digits, of which each write sends a part. The log compresses its tables, so a content that
+/// repeats would cost too few bytes.
 static TEXT: LazyLock<String> = LazyLock::new(|| Alphanumeric.sample_string(&mut rand::rng(), 1 << 20));
 /// Maximum number of concurrent calls during the set-up.
 const SET_UP_CONCURRENCY: usize = 768;
@@ -226,7 +226,8 @@ impl Workload {
         }
     }
 
-    /// A read of a user. `written` is the reply to the user's last write, or empty: a chat is read from that message on.
+    /// A read of a user. `written` is the reply to the user's last write, or empty: a chat is read from that message
+    /// on.
     pub fn read(&self, user: usize, consistency: (Level, u64), written: &[u8]) -> Call {
         let call = match self.api {
             Api::Chat => {

@@ -1,5 +1,5 @@
-//! `telegraft bench etcd`: the same clients put the same load on etcd and on Telegraft, in turns, each time on a new cluster.
-//! Owns the rows of the comparison.
+//! `telegraft bench etcd`: the same clients put the same load on etcd and on Telegraft, in turns, each time on a new
+//! cluster. Owns the rows of the comparison.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -185,7 +185,7 @@ pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<()
     for &row in or_all(&args.rows) {
         let mut round = Vec::new();
         for (system, api) in args.systems.iter().filter_map(|&system| Some((system, row.api(system)?))) {
-            round.push((row, system, api, read(&args.module_for(api))?));
+            round.push(Turn { row, system, api, module: read(&args.module_for(api))? });
         }
         // The row failover repeats its runs on one cluster.
         turns.extend(in_rounds(&round, if row == Row::Failover { 1 } else { args.turns.rounds }));
@@ -194,13 +194,14 @@ pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<()
         return Err(Failure::usage("none of these systems runs any of these rows: add other --systems or --rows"));
     }
     let mut results = Results::new(name_of(&System::Etcd), args.systems.iter().map(name_of).collect(), turns.len());
-    for (row, system, api, module) in turns {
-        results.begin(row, &name_of(&system));
+    for next in turns {
+        let system = next.system;
+        results.begin(next.row, &name_of(&system));
         let mut cluster = match system {
             System::Etcd => Cluster::etcd(&args.turns.site, HOSTS, &args.etcd).await?,
             _ => Cluster::telegraft(&args.turns.site, HOSTS).await?,
         };
-        let measured = turn(args, &mut cluster, (row, system), (api, module), timeout, &mut results).await;
+        let measured = turn(args, &mut cluster, next, timeout, &mut results).await;
         cluster.check().and(measured)?;
     }
     results.print(
@@ -211,12 +212,21 @@ pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<()
     Ok(())
 }
 
+/// One system's turn at one row of the comparison.
+#[derive(Clone)]
+struct Turn {
+    row: Row,
+    system: System,
+    api: Api,
+    /// The module that answers the calls, unless the system is etcd.
+    module: Bytes,
+}
+
 /// Measures one row on a new cluster.
 async fn turn(
     args: &EtcdArgs,
     cluster: &mut Cluster,
-    (row, system): (Row, System),
-    (api, module): (Api, Bytes),
+    Turn { row, system, api, module }: Turn,
     timeout: Timeout,
     results: &mut Results<Row>,
 ) -> Result<(), Failure> {

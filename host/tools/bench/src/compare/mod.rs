@@ -1,4 +1,5 @@
-//! The comparisons, in which systems take turns under the same load. Owns their subcommands; each has a file for its rows.
+//! The comparisons, in which systems take turns under the same load. Owns their subcommands; each has a file for its
+//! rows.
 
 mod etcd;
 mod polls;

@@ -1,5 +1,5 @@
-//! `telegraft bench postgres`: the bank as a stored function and as a module, in turns, each time on a new cluster. Owns the
-//! rows of the comparison, and the search for each system's best number of clients.
+//! `telegraft bench postgres`: the bank as a stored function and as a module, in turns, each time on a new cluster.
+//! Owns the rows of the comparison, and the search for each system's best number of clients.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -117,7 +117,8 @@ pub async fn run(args: &PostgresArgs, timeout: Timeout, output: Output) -> Resul
             }
             System::Telegraft => {
                 let mut cluster = Cluster::telegraft(site, HOSTS).await?;
-                let run = on_telegraft(&mut cluster, (module.clone(), bank), (clients, plan), timeout).await;
+                let setup = TelegraftSetup { module: module.clone(), bank, plan };
+                let run = on_telegraft(&mut cluster, setup, clients, timeout).await;
                 cluster.check().and(run)?
             }
         };
@@ -127,12 +128,21 @@ pub async fn run(args: &PostgresArgs, timeout: Timeout, output: Output) -> Resul
     Ok(())
 }
 
+/// What one turn of Telegraft runs.
+struct TelegraftSetup {
+    module: Bytes,
+    bank: Bank,
+    plan: Plan,
+}
+
+/// Opens the bank on a new cluster, measures it with the best of the numbers of `clients`, and checks its books.
 async fn on_telegraft(
     cluster: &mut Cluster,
-    (module, bank): (Bytes, Bank),
-    (clients, plan): (&mut Vec<u32>, Plan),
+    setup: TelegraftSetup,
+    clients: &mut Vec<u32>,
     timeout: Timeout,
 ) -> Result<Value, Failure> {
+    let TelegraftSetup { module, bank, plan } = setup;
     serve(&cluster.addresses, Some(module), false, timeout).await?;
     let workload = Workload::set_up(Api::Bank(bank), Data::new(1, 0, 0), &cluster.addresses).await?;
     let run = at_best(clients, plan, async |plan| Ok(measure::load(cluster, &workload, plan).await?.figures)).await?;
@@ -140,24 +150,26 @@ async fn on_telegraft(
     Ok(run)
 }
 
-/// Measures with the best of these numbers of clients, and leaves only that one for later rounds. The trials that find it
-/// are not among the results, because the highest of several noisy rates is too high.
+/// Measures with the best of these numbers of clients, and leaves only that one for later rounds. The trials that find
+/// it are not among the results, because the highest of several noisy rates is too high.
 async fn at_best(
     clients: &mut Vec<u32>,
     plan: Plan,
     mut load: impl AsyncFnMut(Plan) -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
-    let mut best = (clients.first().copied().unwrap_or(1), 0.0);
+    let mut best_count = clients.first().copied().unwrap_or(1);
+    let mut best_rate = 0.0;
     if clients.len() > 1 {
         for &count in clients.iter() {
             let trial = load(Plan { clients: count as usize, measured: plan.measured.min(TRIAL_MAX), ..plan }).await?;
             let rate = trial[RATE.0].as_f64().unwrap_or(0.0);
             stderr_line(format_args!("  trying {}: {} calls/s", counted(count.into(), "client"), shown(Some(rate))));
-            if rate > best.1 {
-                best = (count, rate);
+            if rate > best_rate {
+                best_count = count;
+                best_rate = rate;
             }
         }
     }
-    *clients = vec![best.0];
-    load(Plan { clients: best.0 as usize, ..plan }).await
+    *clients = vec![best_count];
+    load(Plan { clients: best_count as usize, ..plan }).await
 }

@@ -71,21 +71,21 @@ pub struct Results<R> {
     base: String,
     /// The table's columns.
     systems: Vec<String>,
-    /// The number of turns that have begun, and that of all.
-    progress: (usize, usize),
+    turns_begun: usize,
+    turns_total: usize,
     runs: BTreeMap<R, BTreeMap<String, Vec<Value>>>,
 }
 
 impl<R: Compared> Results<R> {
     /// Prepares for so many turns.
     pub fn new(base: String, systems: Vec<String>, turns: usize) -> Self {
-        Self { base, systems, progress: (0, turns), runs: BTreeMap::new() }
+        Self { base, systems, turns_begun: 0, turns_total: turns, runs: BTreeMap::new() }
     }
 
     /// Says whose turn it is.
     pub fn begin(&mut self, row: R, system: &str) {
-        self.progress.0 += 1;
-        stderr_line(format_args!("turn {} of {}: row {}, {system}", self.progress.0, self.progress.1, name_of(&row)));
+        self.turns_begun += 1;
+        stderr_line(format_args!("turn {} of {}: row {}, {system}", self.turns_begun, self.turns_total, name_of(&row)));
     }
 
     /// Keeps the figures of a run, and shows them.
@@ -118,12 +118,12 @@ impl<R: Compared> Results<R> {
                 of_row["errors"][name] = json!(runs.iter().filter_map(|run| run["errors"].as_u64()).sum::<u64>());
                 for (key, _) in row.figures() {
                     let figures = |runs: &Vec<Value>| runs.iter().filter_map(|run| run[key].as_f64()).collect();
-                    let of = |runs: &Vec<Value>| Some(median(figures(runs))).filter(|median| !median.is_nan());
-                    of_row[key][name] = json!(of(runs).map(|own| rounded(own, 3)));
+                    let median_of = |runs: &Vec<Value>| Some(median(figures(runs))).filter(|median| !median.is_nan());
+                    of_row[key][name] = json!(median_of(runs).map(|own| rounded(own, 3)));
                     let own: Vec<f64> = figures(runs);
                     let range = [f64::min, f64::max].map(|end| own.iter().copied().reduce(end));
                     of_row[key][format!("{name}_range")] = json!(range);
-                    if let Some((own, base)) = of(runs).zip(systems.get(&self.base).and_then(of))
+                    if let Some((own, base)) = median_of(runs).zip(systems.get(&self.base).and_then(median_of))
                         && *name != self.base
                         && *key != CLIENTS.0
                     {
